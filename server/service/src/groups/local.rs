@@ -1,4 +1,6 @@
 //! The [`Backend`] of a running node, which connects the key-value services to the engine's [`Host`].
+//!
+//! Request handlers reach it through the `Gate`, to propose commands, to wait for reads, and to query the state of local replicas.
 
 pub(crate) mod addresses;
 pub(crate) mod health;
@@ -46,7 +48,7 @@ use crate::error::BackendError;
 const TIMEOUT_ELECTIONS: u32 = 5;
 
 /// The index that a replica must have applied for any read.
-/// A group that was just removed from this node must not be read as an empty store.
+/// It is not 0, because a group that was just removed from this node would then be read as an empty store.
 const FIRST_ENTRY: Index = Index(1);
 
 /// The [`Backend`] that serves the groups of a [`Host`].
@@ -56,7 +58,9 @@ pub struct HostBackend {
     events: Arc<EventHub>,
     /// This node's identity and addresses.
     node_info: NodeInfo,
+    /// The rules by which a request selects its group.
     routes: Routes,
+    /// The access rules, or `None` if clients are not authenticated.
     access: Option<SharedAccess>,
     quotas: RwLock<Quotas>,
     request_timeout: Duration,
@@ -64,6 +68,7 @@ pub struct HostBackend {
     address_book: AddressBook,
     /// The queued requests to leaders for the remaining time of leases.
     lease_batches: Arc<Batches>,
+    /// The client ports that are dedicated to single groups.
     ports: Ports,
     /// This node's copy of the records of the directory, the group that lists the cluster's nodes and groups.
     records: Arc<LocalRecords>,
@@ -151,7 +156,7 @@ impl HostBackend {
         *self.quotas.write() = quotas;
     }
 
-    /// Returns the byte quota of a group that will have this name.
+    /// Returns the storage quota, in bytes, that the node's settings give to a group with this id and name.
     pub fn quota_of(&self, group: GroupId, name: Option<String>) -> u64 {
         self.quotas.read().bytes.of(group, || name)
     }
@@ -210,7 +215,7 @@ impl Backend for HostBackend {
     }
 
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
-        // A sealed replica belongs to a deleted group, or was left out by a quorum recovery.
+        // A sealed replica must never serve again: its group is deleted, or has recovered from a lost quorum without it.
         if self.records.is_sealed(group, self.node_info.node) {
             return Err(self.refine_unknown_group(BackendError::UnknownGroup(group)));
         }
@@ -219,6 +224,7 @@ impl Backend for HostBackend {
             // A witness votes but stores no data. `data_elsewhere` returns the members that the client should ask instead.
             Standing::Witness | Standing::NoState => Err(match self.events.data_elsewhere(group) {
                 Some(members) => read_error(ReadError::Witness(members)),
+                // The replica has stopped because its log conflicts with those of its peers.
                 None if self.events.is_in_conflict(group) => {
                     let (cause, remedy) =
                         (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
@@ -257,10 +263,12 @@ impl Backend for HostBackend {
         self.verdicts().condition().into()
     }
 
+    /// Whether client streams should move to other nodes, because this node has just become unhealthy or been cut off.
     fn is_evicting(&self) -> bool {
         self.verdicts().is_evicting
     }
 
+    /// Fails, with the reason, if a load balancer should prefer other nodes.
     fn check_useful(&self) -> Result<(), &'static str> {
         self.verdicts().unusable_reason().map_or(Ok(()), Err)
     }
@@ -278,11 +286,13 @@ impl Backend for HostBackend {
         self.host.report_damage(group, what);
     }
 
+    /// Requests that the group's local log is compacted as far as possible.
     fn empty_log(&self, group: GroupId) {
         // The second argument is the number of entries to keep.
         self.host.shorten_log(group, 0);
     }
 
+    /// Requests a leadership transfer to a connected voter that is not in `not_to`.
     fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
         let voters = self.voters(group);
         let connected = self.events.connected().into_iter();
@@ -336,6 +346,7 @@ impl Backend for HostBackend {
         self.events.term(group).unwrap_or_default().0
     }
 
+    /// Whether the disk lacks free space for new data.
     fn lacks_room(&self) -> bool {
         self.host.machine().lacks_room_to_grow()
     }
@@ -346,8 +357,9 @@ impl Backend for HostBackend {
         self.verdicts().needs_full_voter(group, replica)
     }
 
+    /// Returns a group's storage quota. A quota in the directory's record takes precedence over the node's settings.
     fn group_quota(&self, group: GroupId) -> u64 {
-        let by_flags = || {
+        let from_settings = || {
             self.quotas
                 .read()
                 .bytes
@@ -356,19 +368,24 @@ impl Backend for HostBackend {
         self.records
             .policy(group)
             .quota_bytes
-            .unwrap_or_else(by_flags)
+            .unwrap_or_else(from_settings)
     }
 
+    /// Returns a group's rate limit. A limit in the directory's record takes precedence over the node's settings.
     fn group_rate(&self, group: GroupId) -> u32 {
-        let by_flags = || {
+        let from_settings = || {
             self.quotas
                 .read()
                 .rate
                 .of(group, || self.machine().name(group))
         };
-        self.records.policy(group).rate.unwrap_or_else(by_flags)
+        self.records
+            .policy(group)
+            .rate
+            .unwrap_or_else(from_settings)
     }
 
+    /// Returns the groups that this node leads.
     fn led(&self) -> Vec<GroupId> {
         self.events.led()
     }

@@ -1,8 +1,10 @@
 //! Ends the streams of waiting clients when the local replica stops receiving its group's writes.
 //!
 //! After a failure of the node's log or of a group's local state, this node applies nothing while other nodes continue. A client
-//! that watches a key would wait for ever, and one that waits for a lock could hold it without knowing. The stream therefore ends
-//! with an error, and etcd's clients continue at another node.
+//! that watches a key would wait for ever, and a client that waits for a lock could acquire the lock without learning of it. The
+//! stream therefore ends with an error, and etcd's clients continue at another node.
+//!
+//! The `OutageMonitor` wakes the streams of such a group. Each stream then uses its own `Outage` to decide whether it must end.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -21,7 +23,7 @@ use crate::error::BackendError;
 /// The time between two checks of the groups that have waiting clients.
 pub const OUTAGE_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// How often in a [`OUTAGE_CHECK_PERIOD`] the task checks whether the whole node has become unhealthy.
+/// The number of times in each [`OUTAGE_CHECK_PERIOD`] that the monitor checks whether the whole node has become unhealthy.
 const NODE_CHECKS_PER_PERIOD: u32 = 5;
 
 /// Returns the error that ends a stream at once, because this node has just become unhealthy or been cut off.
@@ -33,7 +35,7 @@ pub(crate) fn eviction() -> BackendError {
 
 /// Checks the groups that have waiting clients, and wakes those clients during an outage.
 ///
-/// One check serves all streams of a group, so they sleep while the group is healthy.
+/// One check serves all streams of a group, so the streams sleep while the group is healthy.
 /// A Kubernetes cluster alone has about sixty watches, and a node can serve thousands of such clusters.
 #[derive(Debug, Default)]
 pub struct OutageMonitor(Mutex<MonitorState>);
@@ -65,7 +67,7 @@ impl Alarm {
 
 impl OutageMonitor {
     /// Returns a signal that fires in each [`OUTAGE_CHECK_PERIOD`] while the group is out of service.
-    /// It also fires once when the group is back, or its name has changed.
+    /// It also fires once when the group returns to service, and once when the group's name changes.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
         let mut state = this.0.lock();
         let alarm = state.groups.entry(group).or_default();
@@ -80,13 +82,13 @@ impl OutageMonitor {
 
     /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
-        for check in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
+        for check_number in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
             sleep(OUTAGE_CHECK_PERIOD / NODE_CHECKS_PER_PERIOD).await;
             let Some(backend) = backend.upgrade() else {
                 return;
             };
             // The groups are checked once a period, or at once if the node has just become unhealthy (`is_evicting`).
-            if !backend.is_evicting() && check < NODE_CHECKS_PER_PERIOD {
+            if !backend.is_evicting() && check_number < NODE_CHECKS_PER_PERIOD {
                 continue;
             }
             let mut state = this.0.lock();

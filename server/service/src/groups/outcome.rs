@@ -1,4 +1,5 @@
-//! Converts the state machine's [`Response`] to the response type of each request.
+//! Converts the state machine's [`Response`] to the response type of each request. The handlers of etcd's API use it after a
+//! proposal has been applied.
 
 use multiraft_kv::Response;
 use multiraft_proto::etcdserverpb::{

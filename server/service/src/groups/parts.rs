@@ -76,7 +76,7 @@ impl NodeParts {
         self.gate.backend().disk_space.ask(query).await
     }
 
-    /// Returns the command-line flags whose certificate, key or revocation file has become unusable.
+    /// Returns the command-line flags that name a certificate, key or revocation file which has become unusable.
     /// The node keeps using the earlier contents of those files.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
         let api_flags = self
@@ -86,7 +86,8 @@ impl NodeParts {
         api_flags.chain(self.transport.refused_files()).collect()
     }
 
-    /// Returns when the certificates for clients and for peers expire, in seconds since 1970.
+    /// Returns when the certificates for clients and for peers expire, in seconds since 1970. The result has them in that order,
+    /// with `None` for a certificate that is not in use.
     pub fn expiries(&self) -> [Option<i64>; 2] {
         // `Certificates::shown` returns the certificate that the API presents to clients.
         let certificates_in_use = [

@@ -1,4 +1,5 @@
-//! Queries a file system that may hang, without blocking the caller for long.
+//! Queries a file system that may hang, without blocking the caller for long. The node measures its disk usage and its free
+//! space in this way.
 
 use std::time::Duration;
 
@@ -52,9 +53,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_hanging_query_returns_the_previous_result_and_no_second_query_starts() {
-        let (probe, (release, held)) = (Probe::default(), std::sync::mpsc::channel());
+        let (probe, (release, blocker)) = (Probe::default(), std::sync::mpsc::channel());
         while probe.ask(|| 1).await != 1 {}
-        assert_eq!(probe.ask(move || held.recv().unwrap_or(0)).await, 1);
+        assert_eq!(probe.ask(move || blocker.recv().unwrap_or(0)).await, 1);
         assert_eq!(probe.ask(|| 3).await, 1);
         release.send(2).expect("the question waits");
         while probe.ask(|| 3).await != 3 {}

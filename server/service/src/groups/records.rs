@@ -3,7 +3,9 @@
 //! The metadata is a record of each node and each group. A Raft group called the *directory* stores it, and a node with a record
 //! there is *enrolled*. Requests read routes, policies and credentials from the local copy, so they never wait for the directory.
 //!
-//! A *tenant* is the user of one group. It keeps its id and its certificates when a restore replaces that group.
+//! A *tenant* is the set of clients of one group. It keeps its id and its certificates when a restore replaces that group.
+//!
+//! A *quorum recovery* restarts a group that has lost its quorum, with fewer members.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,8 +34,9 @@ use crate::error::BackendError;
 pub const FILE: &str = "cluster";
 /// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
-/// How long this copy counts as disputed after a peer has sent records that contradict it, as after a rollback of disks.
-/// A node without a leader queries its peers far more often than this, so a lasting conflict is noticed again in time.
+/// How long this copy counts as in conflict after a peer has sent records that contradict it. A rollback of disks can cause that.
+/// A node that knows no leader of the directory queries its peers far more often, so it detects a lasting conflict again before
+/// this time ends.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the monotonic time since the first call. Contacts with the directory's leader and other waits are measured by it.
@@ -54,6 +57,7 @@ pub struct LocalRecords {
     /// The engine's list of *outcasts*: local replicas that a quorum recovery has excluded from their groups.
     /// The engine may learn of a recovery before the records do.
     supervision: OnceLock<Arc<Supervision>>,
+    /// Signals each change of the records.
     changes: watch::Sender<()>,
     /// Signals only the changes that can revoke a tenant's certificate. Each connection of a tenant waits on it.
     revocations: watch::Sender<()>,
@@ -63,7 +67,7 @@ pub struct LocalRecords {
 
 impl TenantKeys for LocalRecords {
     /// Returns the key that verifies a tenant's certificate. `claim` is what the certificate states: its tenant, and the generation
-    /// of the authority that has signed it.
+    /// of the certificate authority that has signed it. The generation rises with each rotation of the tenant's credentials.
     fn public_key(&self, claim: TenantClaim) -> Option<Vec<u8>> {
         let catalog = self.read();
         let group = catalog.group(self.group_of_tenant(claim).ok()?.0)?;
@@ -147,11 +151,12 @@ impl LocalRecords {
     /// Applies records to the copy. Returns whether the copy has changed.
     pub(crate) fn apply(&self, records: Records) -> bool {
         let mut catalog = self.catalog.write();
+        // Certificates lose their access when their group is deleted, or when its oldest accepted generation rises.
         let access_state = |group: &GroupRecord| {
             let policy = group.policy.unwrap_or_default();
             (is_live(group), policy.oldest_credential_generation)
         };
-        let revokes = records.groups.iter().any(|new| {
+        let may_revoke = records.groups.iter().any(|new| {
             let old = catalog.group(new.group_id);
             old.is_some_and(|old| access_state(old) != access_state(new))
         });
@@ -159,7 +164,7 @@ impl LocalRecords {
         drop(catalog);
         if has_changed {
             self.changes.send_replace(());
-            self.revocations.send_if_modified(|()| revokes);
+            self.revocations.send_if_modified(|()| may_revoke);
         }
         has_changed
     }
@@ -219,7 +224,7 @@ impl LocalRecords {
         }
     }
 
-    /// Returns the group that has replaced a deleted group, and now serves its tenant.
+    /// Returns the group that has replaced the deleted `group`, and that now serves the same tenant.
     pub(crate) fn successor(&self, group: GroupId) -> Option<GroupId> {
         let catalog = self.read();
         let former = catalog.group(group.0).filter(|group| !is_live(group))?;
@@ -234,6 +239,7 @@ impl LocalRecords {
         Box::new(move |group| records.read().group(group.0).is_some_and(is_import))
     }
 
+    /// Returns a group's recorded settings, such as its quota and its rate limit. A group without a record gets the defaults.
     pub(crate) fn policy(&self, group: GroupId) -> Policy {
         let catalog = self.read();
         let policy = catalog.group(group.0).and_then(|group| group.policy);
@@ -258,6 +264,8 @@ impl LocalRecords {
         mut local_ports: BTreeMap<GroupId, u16>,
     ) -> BTreeMap<GroupId, u16> {
         let catalog = self.read();
+        // `record_of` returns the record that describes this node's replica. A group that was created without the directory may share
+        // its id with an unrelated record, which does not count.
         local_ports.retain(|group, _| names::record_of(&catalog, *group, node).is_none());
         for (port, groups) in catalog.ports() {
             // If several groups have the same port, a node serves it only for a group whose record applies to that node.
@@ -307,7 +315,7 @@ impl LocalRecords {
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
-            // A tenant of this directory that is missing from the copy does not count as revoked.
+            // A failed lookup counts as a revocation only if the tenant is in this copy, or comes from another cluster's directory.
             let is_of_other_directory = self
                 .cluster()
                 .is_some_and(|own| own.directory_id != claim.directory_id);

@@ -1,4 +1,4 @@
-//! Released method names. Each calls the method that has the crate's current name for it.
+//! Keeps the method names of earlier releases, so that dependent crates still compile. Each method only calls its renamed successor.
 
 use multiraft_engine::types::GroupId;
 use tonic::metadata::MetadataMap;

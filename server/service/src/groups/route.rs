@@ -1,5 +1,5 @@
-//! Finds the group that a request selects. Its metadata decides first, then the host name to which it was sent. A request that
-//! selects no group goes to the default group.
+//! Finds the group that a client's request selects. The request's gRPC metadata decides first, and then the host name to which it
+//! was sent. A request that selects no group goes to the default group.
 //!
 //! ```text
 //! metadata multiraft-group: 7         group 7
@@ -33,7 +33,7 @@ pub struct Routes {
     /// The group domains, in lowercase.
     ///
     /// A host name outside these domains may be a node's own name, so it selects the default group.
-    /// Within them, an unknown name is refused, because a fallback would write into the wrong group.
+    /// Within these domains, an unknown name is refused, because a fallback to the default group would write into the wrong group.
     pub domains: Vec<String>,
     /// The host name of this node, as clients know it.
     pub own: String,
@@ -62,7 +62,7 @@ impl Routes {
         Ok(selection.transpose()?.flatten())
     }
 
-    /// Refuses a host name that looks like a group id, but is outside the group domains.
+    /// Refuses a host name whose first label looks like a group id (`g7`), but which is outside the group domains.
     ///
     /// Such a name is ambiguous. `g7.example.com` may be a machine, whose clients want the default group.
     /// It may also mean group 7, if the operator forgot `--group-domain` on this node.

@@ -1,4 +1,5 @@
-//! Writes a group's backup as an etcd snapshot file.
+//! Writes a group's backup as an etcd snapshot file. The `store salvage` command uses it, and so does a node that exports a replica
+//! before deleting it.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Write};
@@ -7,7 +8,9 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
-/// Writes the backup, followed by its SHA-256. The file gets its name only when it is complete and durable.
+/// Writes the bytes that `write_backup` produces, followed by their SHA-256, and returns the result of `write_backup`.
+///
+/// The file appears at `path` only when it is complete and durable. An existing file is never replaced.
 pub fn write<T>(
     path: &Path,
     write_backup: impl FnOnce(&mut dyn Write) -> io::Result<T>,

@@ -64,8 +64,9 @@ pub fn failed(error: &KvError) -> Status {
         KvError::BeingRemoved(_) | KvError::BeingRestored(_) | KvError::Behind { .. } => {
             return Status::unavailable(error.to_string());
         }
-        // `passes` means that the store's error is transient too.
+        // `passes()` is true for a transient error of the store, which is not logged either.
         KvError::Store(store) if store.passes() => return Status::unavailable(error.to_string()),
+        // The group's local data is corrupt, and the node replaces it.
         error if error.is_damage() => {
             return Status::unavailable(format!(
                 "{error}: this node gets the group's data anew; ask another node"

@@ -24,18 +24,21 @@ use crate::access::SharedAccess;
 use crate::admission::{Lane, Tenant};
 use crate::error::BackendError;
 
+/// The groups that exist in the backend. The first is the default group.
 pub const GROUPS: [GroupId; 2] = [GroupId(1), GroupId(7)];
 
+/// A backend whose groups have a single member. A test sets the public fields to inject failures and delays.
 pub struct GroupOfOne {
     pub machine: Arc<KvMachine>,
-    /// The result of read barriers. `propose` holds that of proposals.
+    /// The result of each read barrier, which is the wait before a linearizable read.
     pub barrier: Mutex<Result<(), BackendError>>,
+    /// An error here makes each proposal fail.
     pub propose: Mutex<Result<(), BackendError>>,
     /// The result of `check_local`. An error makes all groups unreadable.
     pub local: Mutex<Result<(), BackendError>>,
     /// Whether a group is removed from the node right after a read barrier.
     pub leaves: Mutex<bool>,
-    /// The replicas' progress. A replica without a state gets one during a read barrier, and then replays until it catches up.
+    /// The phase of all replicas. A read barrier changes `NoState` to `Replaying`, and `catch_up` changes `Replaying` to `Current`.
     pub(crate) standing: Mutex<Standing>,
     /// A group whose proposals never complete.
     pub hanging: Mutex<Option<GroupId>>,
@@ -45,7 +48,7 @@ pub struct GroupOfOne {
     pub lacks_room: Mutex<bool>,
     /// Each group's quota, in bytes. 0 means no limit.
     pub quota: Mutex<u64>,
-    /// Each group's rate limit, in request units per second. 0 means no limit.
+    /// Each group's rate limit, in request units (about one small put) per second. 0 means no limit.
     pub rate: Mutex<u32>,
     /// The corruption that reads have reported.
     pub damage: Mutex<Vec<(GroupId, String)>>,
@@ -83,6 +86,7 @@ impl GroupOfOne {
 }
 
 impl GroupOfOne {
+    /// Changes the replicas' phase to `to`, if it is `from`.
     fn advance(&self, from: Standing, to: Standing) {
         let mut standing = self.standing.lock().unwrap();
         if *standing == from {
@@ -226,7 +230,8 @@ impl Backend for GroupOfOne {
     }
 }
 
-/// Whether the next request of a lane would have to wait for the rate limit.
+/// Whether the next request would have to wait for a group's rate limit. `tenant` is the group's admission state, and `lane` is a
+/// class of requests with its own token bucket.
 pub fn is_in_debt(tenant: &Tenant, lane: Lane) -> bool {
     let mut cx = Context::from_waker(Waker::noop());
     pin!(tenant.bucket.wait(lane)).poll(&mut cx).is_pending()

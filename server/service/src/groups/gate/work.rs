@@ -1,12 +1,15 @@
-//! Charges a request to its group's rate limit before it is proposed, for the estimated [`Work`] of applying it.
+//! Charges a request to its group's rate limit before it is proposed, for the estimated [`Work`] of applying it. These methods
+//! belong to the `Gate`, through which each request handler reaches a group.
 //!
 //! The estimate uses the current state, which the requests in flight can change. A group therefore has only a few expensive
-//! requests in flight, and each is estimated again when it gets its concurrency permit. Otherwise the work is unbounded:
+//! requests in flight, and each is estimated again when it gets its concurrency permit. Without these two rules,
+//! a client could cause far more work than it is charged for:
 //! 1. A client puts a large value.
 //! 2. Before that put is applied, thousands of puts with `ignore_value` follow. Each writes the key's value again.
-//! 3. Each of them was charged for the former small value.
+//! 3. Each of those puts was charged only for the key's earlier, small value.
 //!
-//! `docs/internals/admission.md#charging` has the limits: the age of that state, and the number of expensive writes in flight.
+//! `docs/internals/admission.md#charging` has the limits: the maximum age of the state that an estimate uses, and the number of
+//! expensive writes in flight.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,14 +40,15 @@ impl<B: Backend> Gate<B> {
         if let Some(Ok(work)) = self.backend.machine().work_now(group, reach) {
             return Ok(work);
         }
-        // The estimate would block, so it runs on another thread.
+        // The non-blocking estimate has given no result. `ask` runs the blocking estimate on another thread.
         let reach = reach.clone();
         self.ask(group, move |machine| machine.work(group, &reach))
             .await
     }
 
     /// Refuses an unauthorised request before its group is charged.
-    /// A refusal is checked again after a linearizable read barrier, because this replica may lack the newest permissions.
+    /// A refusal is checked again after a read barrier (a wait until this replica has applied all committed entries), because the
+    /// replica may lack the newest permissions.
     pub(super) async fn check_rights(
         &self,
         group: GroupId,
@@ -56,6 +60,7 @@ impl<B: Backend> Gate<B> {
         }
         let check = || {
             let (from, request) = (from.clone(), request.clone());
+            // `identify` runs the check on a thread for permission lookups.
             self.identify(group, move |machine| {
                 machine.check_request(group, &from, &request)
             })
@@ -63,13 +68,14 @@ impl<B: Backend> Gate<B> {
         if check().await.is_ok() {
             return Ok(());
         }
-        self.barrier(group, false).await?;
+        self.barrier(group, false).await?; // `false`: linearizable, not serializable
         check().await
     }
 
     /// Waits for a linearizable read barrier, unless the last one is at most [`MAX_STATE_AGE`] old.
     /// Otherwise a replica that catches up after a restart would estimate from stale keys.
     async fn await_recent_state(&self, group: GroupId) -> Result<(), Status> {
+        // `tenant` holds the group's admission state. Its field `confirmed` is the start time of the last barrier.
         let (tenant, now) = (self.tenant(group), Instant::now());
         let last_barrier_at = *tenant.confirmed.lock();
         if last_barrier_at.is_none_or(|at| now - at > MAX_STATE_AGE) {
@@ -79,8 +85,10 @@ impl<B: Backend> Gate<B> {
         Ok(())
     }
 
-    /// Charges the work, and waits for the rate limit and for the permit of an expensive request.
-    /// The work is estimated again after each wait.
+    /// Charges a request's work to its group, and waits for the rate limit. An expensive request also waits for a concurrency permit,
+    /// which is returned. The work is estimated again after each wait.
+    ///
+    /// `permit` is the admission permit that every request holds, and through which the group is charged.
     pub(super) async fn charge_work(
         &self,
         group: GroupId,
@@ -94,7 +102,8 @@ impl<B: Backend> Gate<B> {
             self.check_previous_values(reach, work)?;
             let cost = Cost::of_work(work);
             let unpaid = cost.beyond(paid);
-            // A request does not wait again for a small increase. A growing group would otherwise delay it for ever.
+            // Wait for the rate limit only if the unpaid cost is high, and exceeds what is already paid. If each small increase
+            // caused another wait, a growing group would delay the request for ever.
             if unpaid >= Cost::HEAVY && unpaid > paid {
                 permit.pay(unpaid).await?;
                 paid = cost;
@@ -114,7 +123,7 @@ impl<B: Backend> Gate<B> {
         let Some(request_limit) = reach.most_previous_bytes() else {
             return Ok(());
         };
-        // The second limit is the most response memory that one group can reserve.
+        // `answers().most()` is the maximum response memory that one group can reserve.
         let max_bytes = request_limit.min(self.answers().most());
         if work.read_bytes <= max_bytes as u64 {
             return Ok(());
@@ -130,7 +139,8 @@ impl<B: Backend> Gate<B> {
         )))
     }
 
-    /// Proposes a command. An expensive one keeps its permit until it is applied, even if its client has left.
+    /// Proposes a command. An expensive command keeps its concurrency permit until it is applied, even if its client has
+    /// disconnected.
     pub(super) async fn propose_command(
         &self,
         group: GroupId,
@@ -183,7 +193,7 @@ mod tests {
         *gate.tenant(GROUPS[0]).confirmed.lock() = Some(far_future);
     }
 
-    /// Waits for this number of proposals, none of which is applied.
+    /// Waits until `count` proposals are queued and not yet applied.
     async fn proposed(backend: &GroupOfOne, count: usize) {
         while backend.late.lock().unwrap().as_ref().unwrap().len() < count {
             tokio::task::yield_now().await;

@@ -1,7 +1,8 @@
 //! The address book: where each node serves clients, and which host names select a group there.
 //!
-//! A node asks each peer when they connect, and keeps the responses in a file. `MemberList` can therefore name a member that is
-//! down, even after a restart. The file is a cache: without it, a node learns the addresses again from its running peers.
+//! A node requests the address book of each peer that connects, and keeps the responses in a file. etcd's `MemberList` call can
+//! therefore give the address of a member that is down, even after this node restarts. The file is a cache: without it, a node
+//! learns the addresses again from its running peers.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -26,7 +27,7 @@ use crate::groups::checked_file;
 /// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32. The response's field `directory`
 /// is the address book.
 const FILE: &str = "client-addresses";
-/// Above this number of entries, those of nodes that share no group with this one are dropped.
+/// If the book has more entries than this, it drops the nodes that share no group with this node.
 const MAX_ENTRIES: usize = 1024;
 /// The number of attempts to ask a peer. The pauses between them double, and take about a minute in all.
 const ATTEMPTS: usize = 10;
@@ -43,6 +44,7 @@ pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
 
 /// The client address and the routing settings of this node and of each known peer.
 pub(super) struct AddressBook {
+    /// This node's entry.
     own: Entry,
     peers: Mutex<BTreeMap<u32, Entry>>,
     path: PathBuf,
@@ -78,6 +80,7 @@ impl AddressBook {
             Some(GroupRef::Name(name)) => (NO_GROUP.0, name.clone()),
             None => (NO_GROUP.0, String::new()),
         };
+        // A node that runs in place of an etcd member also advertises that member's name and URLs.
         if let Some(member) = settings.mode.member() {
             self.own.peer_urls.clone_from(&member.peer_urls);
             self.own.name.clone_from(&member.name);
@@ -108,6 +111,7 @@ impl AddressBook {
             let mut entries = response.directory.iter();
             let senders_entry = entries.find(|entry| entry.node == from.get());
             let senders_entry = senders_entry.cloned().unwrap_or_default();
+            // The address that the transport has reported is kept. All other fields come from the response.
             let (node, host, port) = (stored.node, stored.host.clone(), stored.port);
             *stored = Entry {
                 node,
@@ -134,7 +138,7 @@ impl AddressBook {
         }
     }
 
-    /// Writes the file if it would differ from `saved`.
+    /// Writes the file if the entries differ from `saved`, which holds the entries of the last write.
     async fn save(&self, saved: &mut Vec<Entry>) -> io::Result<()> {
         let entries: Vec<Entry> = self.peers.lock().values().cloned().collect();
         if entries != *saved {
@@ -191,6 +195,7 @@ impl HostBackend {
             }
             book.prune(transport);
             let result = book.save(&mut saved).await;
+            // Only the first of several consecutive failures is logged.
             if let (Err(error), true) = (&result, is_saved) {
                 tracing::warn!(path = %book.path.display(), %error, "the client addresses of peers are not saved");
             }

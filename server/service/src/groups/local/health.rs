@@ -33,7 +33,7 @@ pub(super) struct Monitor {
     pub settings: Settings,
     stepper: Mutex<Stepper>,
     inputs: Mutex<Vec<Input>>,
-    /// Signals an input that must not wait for the next period.
+    /// Signals an input that must not wait for the next periodic step.
     urgent: Notify,
     verdicts: RwLock<Arc<Verdicts>>,
 }
@@ -64,8 +64,8 @@ impl Monitor {
 }
 
 impl NodeParts {
-    /// Runs a step of the state machine, and returns verdicts that reflect all events so far. The caller must hold no lock of the
-    /// node.
+    /// Runs a step of the state machine, and returns verdicts that reflect all events so far. The caller must not hold any of the
+    /// node's locks.
     pub(crate) fn judge(&self) -> Arc<Verdicts> {
         let monitor = &self.gate.backend().monitor;
         let mut stepper = monitor.stepper.lock();
@@ -94,7 +94,7 @@ impl HostBackend {
         self.verdicts().obstacle(group, self.observe_replica(group))
     }
 
-    /// Returns how well the local replica can serve a call. Forwarding ranks the members by it.
+    /// Returns how well the local replica can serve a call. The result decides whether the call goes to another member.
     pub(crate) fn fitness(&self, group: GroupId) -> Fitness {
         let members = || self.events.configuration(group);
         self.verdicts()
@@ -105,6 +105,7 @@ impl HostBackend {
     pub(super) fn check_streams(&self, group: GroupId) -> Result<(), BackendError> {
         match self.verdicts().streams(group, self.observe_replica(group)) {
             Streams::Stay => Ok(()),
+            // The node has just become unhealthy or been cut off, so its streams end at once.
             Streams::Evict => Err(eviction()),
             // The replica has no state, and `check_local` returns the error that says why.
             Streams::LackState => self.check_local(group).map(drop),
@@ -114,8 +115,10 @@ impl HostBackend {
         }
     }
 
-    /// Returns this node's health for a peer. It is measured now, because the peer assumes that it is no older than its request.
+    /// Returns this node's health for a peer. The health is measured now, because the peer assumes that the response is no older than
+    /// its request.
     pub(super) fn health_for_peer(&self) -> PeerHealth {
+        // `has_room` tells whether the log has free space.
         let disk = host::observe_disk(&self.host, || self.host.has_room());
         // `unsettled` lists the local replicas that are not in normal service, such as those without a leader.
         self.events.unsettled().health_for_peer(disk)

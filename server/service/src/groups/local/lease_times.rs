@@ -35,6 +35,7 @@ type QueuedRequest = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
 pub(super) struct Batches(Mutex<BTreeMap<NodeId, Vec<QueuedRequest>>>);
 
 impl Batches {
+    /// Queues a request for a node, and starts the node's sending task if none runs.
     fn push(self: &Arc<Self>, transport: &Arc<TcpTransport>, node: NodeId, queued: QueuedRequest) {
         match self.0.lock().entry(node) {
             Entry::Occupied(mut queue) => queue.get_mut().push(queued),
@@ -57,7 +58,7 @@ impl Batches {
         Some(queue.drain(..queue.len().min(MAX_BATCH_REQUESTS)).collect())
     }
 
-    /// Sends batches until none is left. The senders of a failed batch are dropped.
+    /// Sends batches until none is left. If a batch fails, its response channels are closed, and the callers retry.
     async fn send(self: Arc<Self>, transport: Arc<TcpTransport>, node: NodeId) {
         while let Some(batch) = self.take(node) {
             let request = PeerRequest {
@@ -113,6 +114,7 @@ impl HostBackend {
             self.lease_batches
                 .push(transport, leader, (request, sender));
         } else {
+            // Without a transport the leader cannot be asked, so the local estimate below applies.
             sender.send(None).ok();
         }
         let Some(response) = response.await.ok()? else {
@@ -126,7 +128,8 @@ impl HostBackend {
     }
 
     /// Returns the remaining time if this node leads.
-    /// A deposed leader may still respond: a new leader can only extend the lease, so the result is not too high.
+    /// The leadership is not confirmed with a quorum. A deposed leader's result is never too high, because a new leader can only
+    /// extend the lease.
     fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let time = self.machine().lease_time_now(group, needed, id)?;
         let leads = self.events.leader(group) == Some(self.node_info.node);

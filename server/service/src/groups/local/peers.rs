@@ -30,7 +30,8 @@ pub(super) async fn inquire(
     PeerResponse::decode(&response[..]).map_err(|_| Error::Malformed("the answer to an inquiry"))
 }
 
-/// Asks the node at an address for its cluster id and a group's members. The caller need not be a member of that cluster yet.
+/// Asks the node at an address for its cluster id and a group's members, and returns both. The caller need not be a member of
+/// that cluster yet.
 ///
 /// `own_access` holds the caller's credentials and ports. `expected_ids` holds the expected cluster id and node id.
 pub(crate) async fn members_at(
@@ -86,10 +87,10 @@ impl HostBackend {
             .ok()
     }
 
-    /// Serves an inquiry whose `subject` field is unset. Each of its other fields asks for one part of the response.
+    /// Serves a general inquiry, which is one whose `subject` field is unset. Each other field asks for one part of the response.
     pub(crate) fn respond_to_peer(&self, from: NodeId, request: &PeerRequest) -> PeerResponse {
         let mut response = PeerResponse::default();
-        // `lacks_room` is set if the peer reports whether its disk is full.
+        // The field `lacks_room` is present in a notice, by which the peer reports whether its disk is full.
         if request.lacks_room.is_some() {
             self.on_notice(from, request);
         }
@@ -101,6 +102,7 @@ impl HostBackend {
             response.directory = self.address_book.entries();
         }
         let requested_group = GroupId(request.members_of);
+        // Only a replica with a usable state (`is_ready`) reports its group's members.
         if let Some(membership) = self
             .events
             .membership(requested_group)

@@ -1,4 +1,7 @@
 //! Opens and tracks the dedicated client ports of groups.
+//!
+//! A group may have a port of its own, on which each request goes to that group. The task in `net/group_ports.rs` uses these methods
+//! to keep such ports open.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +16,9 @@ pub(crate) type PortState = Result<String, String>;
 
 /// The settings and the state of the groups' ports on this node.
 pub(super) struct Ports {
-    /// The host on which the ports are opened.
+    /// The host name or IP address to which the listeners bind.
     pub host: String,
-    /// The value of `--group-port-offset`.
+    /// The number that this node adds to each group's port (`--group-port-offset`).
     pub offset: u16,
     /// The state of each port, by group and port number.
     pub states: Mutex<BTreeMap<(GroupId, u16), PortState>>,
@@ -24,7 +27,7 @@ pub(super) struct Ports {
 impl HostBackend {
     /// Returns the groups' ports that this node should serve.
     pub(crate) fn ports(&self) -> BTreeMap<GroupId, u16> {
-        // A port is set either in the group's own state, or in the cluster's record of the group. `Records::ports` merges the two.
+        // A port is set either in the group's own state, or in the cluster's metadata. `LocalRecords::ports` merges the two.
         let ports_in_replicas = self.host.machine().ports().borrow().clone();
         self.records.ports(self.node_info.node, ports_in_replicas)
     }

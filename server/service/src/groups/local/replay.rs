@@ -1,8 +1,9 @@
 //! Detects when a replica has caught up after its start. Until then, it is in a [replay](crate::groups::events::replays), and does
 //! not serve.
 //!
-//! A replay ends when the replica has applied its log up to a read index (thesis §6.4). A task requests that index as soon as the
-//! replica knows a leader. The group has just been active at that time, so the request does not wake an idle group.
+//! A replay ends when the replica has applied its log up to a read index (Raft thesis §6.4). A background task of the node requests
+//! that index as soon as the replica knows a leader. The group has just been active at that time, so the request does not wake a
+//! quiesced group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,17 +21,18 @@ use crate::groups::events::replays::Replay;
 
 /// The maximum number of concurrent requests for a read index. They share the engine's queues with clients' requests.
 const MAX_IN_FLIGHT: usize = 512;
-/// The minimum time between two searches for replays.
+/// The minimum time between two searches for replicas that need a read index.
 const SEARCH_PERIOD: Duration = Duration::from_millis(20);
 
 impl HostBackend {
-    /// Ends the replays of all replicas, until the future is dropped.
+    /// Requests a read index for each replaying replica that knows a leader, and so ends its replay. Runs until the future is dropped.
     pub(crate) async fn end_replays(self: Arc<Self>) {
         let (mut requested_groups, mut in_flight) = (BTreeSet::new(), FuturesUnordered::new());
         let (this, mut next_search, mut needs_search) = (&*self, Instant::now(), true);
         loop {
             tokio::select! {
                 () = self.events.wait_for_new_replays(), if !needs_search => needs_search = true,
+                // A finished request triggers a search, because it may have failed, or other replays may wait for its place.
                 Some(group) = in_flight.next() => needs_search |= requested_groups.remove(&group),
                 () = sleep_until(next_search), if needs_search => {
                     // `led_replays` lists the replays of the replicas that know a leader.

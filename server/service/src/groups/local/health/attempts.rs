@@ -1,5 +1,7 @@
 //! Times the calls of clients, and records slow and failed ones in [`Calls`] for the node's health checks. A call is slow if it
 //! takes [`LONG_WAIT`] or longer.
+//!
+//! The backend times the proposals and reads of local replicas. The forwarder times the calls that it sends to other members.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -78,7 +80,7 @@ impl Attempt<'_> {
         }
     }
 
-    /// Ends the attempt as a success. An attempt that is dropped without this call counts as failed, if it has lasted
+    /// Ends the attempt as a success. An attempt that is dropped without `succeed` counts as failed if it has lasted at least
     /// [`LONG_WAIT`].
     pub fn succeed(mut self) {
         self.has_succeeded = true;
@@ -92,6 +94,7 @@ impl Drop for Attempt<'_> {
         if now >= self.sent_to_member_at + LONG_WAIT {
             attempts.update_calls(|calls| calls.on_slow(now, self.group, self.member));
         }
+        // A success ends the group's streak of failures. A quick failure is not recorded.
         if self.has_succeeded && attempts.has_streaks.load(Ordering::Relaxed) {
             attempts.update_calls(|calls| calls.on_success(self.group));
         } else if !self.has_succeeded && now >= self.started_at + LONG_WAIT {

@@ -1,4 +1,4 @@
-//! Drives the state machine that evaluates this node's health.
+//! Drives the state machine that evaluates this node's health. The node starts `run` as a background task.
 //!
 //! The loop takes measurements, steps the state machine, and carries out the resulting actions. A slow action runs in a task of
 //! its own, and its outcome is an input to a later step.
@@ -33,7 +33,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         tokio::select! {
             _ = ticks.tick() => {
                 host.measure().await;
-                look_at_reads(&node);
+                transfer_groups_with_failing_reads(&node);
             }
             () = monitor.urgent.notified() => {}
         }
@@ -42,8 +42,8 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         }
         // `judge` runs one step of the state machine, which queues the actions below.
         node.judge();
-        // Tell the log and the store which groups may use the reserved space of a full disk. These are the groups whose quorum
-        // needs a voter with a full disk.
+        // A node with a full disk keeps a reserve of space for deletions. Tell the log and the store which groups may use that
+        // reserve: the groups that cannot form a quorum without a voter whose disk is full.
         let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_dependent_groups(Arc::clone(&groups_using_reserve));
@@ -63,7 +63,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Test(group) => {
                     drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
                 }
-                // Stop or resume leading groups, or transfer all leaderships.
+                // Stop or resume requesting leaderships, or transfer all of them.
                 Action::Shift(shift) => host.shift(shift).await,
                 Action::Transfer(group, successor) => {
                     node.host.transfer_leadership(group, successor);
@@ -79,7 +79,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
 }
 
 /// Transfers the leadership of each group whose disk reads hang or fail. The store's `look_at_reads` finds those groups.
-fn look_at_reads(node: &NodeParts) {
+fn transfer_groups_with_failing_reads(node: &NodeParts) {
     let other_leader = |group| {
         node.events
             .leader(group)
@@ -99,7 +99,7 @@ async fn check_peer(node: NodeParts, peer: NodeId, kind: CheckKind) -> Input {
     }
 }
 
-/// Sends the parts of a notice about this node's disk space, until one fails.
+/// Tells a peer about this node's disk space. The notice may take several requests (`parts`), and stops at the first failure.
 async fn send_disk_notice(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest]>) -> Input {
     for part in parts.iter() {
         if send(&node, peer, part).await.is_none() {
@@ -109,7 +109,7 @@ async fn send_disk_notice(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest
     Input::Notified(peer)
 }
 
-/// Sends a request to a peer, at the address that the transport knows, or else at the one in the cluster's metadata.
+/// Sends a request to a peer, at the address that the transport knows, or else at the address in the cluster's metadata.
 async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<PeerResponse> {
     let recorded_address =
         || address(&node.gate.backend().catalog().node(peer.get())?.raft_address);
@@ -150,8 +150,8 @@ async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
         return Input::Visited(scope, Vec::new()); // an empty list would select all groups
     }
     let statuses = node.host.status(&groups).await;
-    let led = statuses
+    let led_groups = statuses
         .iter()
         .filter(|status| status.leader == Some(node.about.node));
-    Input::Visited(scope, led.map(LedGroup::from).collect())
+    Input::Visited(scope, led_groups.map(LedGroup::from).collect())
 }

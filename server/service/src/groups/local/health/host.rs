@@ -1,5 +1,5 @@
-//! Connects the node's health checks to the engine's host. It observes the disk, publishes the node's condition, and moves
-//! leaderships away from an unhealthy node.
+//! Connects the node's health checks to the engine's `Host`, which runs all Raft groups of the node. The health loop uses this
+//! module to observe the disk, to publish the node's condition, and to move leaderships away from an unhealthy node.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ use crate::groups::probe::Probe;
 /// Returns the state of the node's disk: whether it has failed, which writes still fit, and how fast it responds.
 pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() -> bool) -> Disk {
     let machine = host.machine();
-    // Each variant names the writes that the disk still accepts. "Room" is free space.
+    // Each variant names the writes that the disk still accepts. "Room" is free space. A full disk refuses puts (`to_grow`), and keeps
+    // a reserve for deletions. `lacks_room_to_share` means that half of that reserve is used.
     let free_space = if machine.lacks_room() || !log_has_space() {
         FreeSpace::Nothing
     } else if machine.lacks_room_to_share() {
@@ -90,8 +91,8 @@ impl HostDriver {
 
     /// Cancels the running leadership transfers, and applies a new decision about this node's leaderships.
     ///
-    /// The successors are the nodes that may take over. An empty set permits any voter. A caller passes it if it does not know the
-    /// health of its peers.
+    /// The successors in a transfer are the nodes that may take over. An empty set permits any voter, and is for callers that do not
+    /// know the health of their peers.
     pub async fn shift(&mut self, shift: Shift) {
         self.transfers.shutdown().await;
         match shift {

@@ -1,4 +1,7 @@
 //! Collects the observations of a running node, which are the input of the health state machine.
+//!
+//! That state machine decides whether the node and its replicas can serve. It gets one `Observations` value for each step, and
+//! queries further details through `Lookups`.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +22,8 @@ use super::host::observe_disk;
 use crate::config::Identity;
 use crate::groups::{Backend, NodeParts};
 
-// Two crates define the step between a machine's successive node ids, and they must agree.
+// A machine gets a new node id with each new disk, and `SEAT_STRIDE` is the difference between those ids. Two crates define it, and
+// they must agree.
 const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
 
 /// Collects the observations for one step of the state machine, and drains the inputs that were queued for it.
@@ -36,7 +40,7 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     };
     let inputs = std::mem::take(&mut *backend.monitor.inputs.lock());
     Observations {
-        has_started: false,
+        has_started: false, // `NodeParts::judge` sets it
         disk: observe_disk(&node.host, || node.host.has_room()),
         logged_entries: node.log.durable_entries().get(),
         peers: node.transport.peers().into_keys().collect(),
@@ -72,16 +76,17 @@ impl Lookups for NodeParts {
     }
 
     fn recorded_nodes(&self) -> BTreeSet<NodeId> {
-        // These are the directory's members, and a few other nodes. The 0 selects the same other nodes in each call.
+        // These are the directory's members, and a few other nodes. The last argument selects those other nodes. It is constant, so
+        // each call returns the same ones.
         let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, 0);
         nodes.remove(&self.about.node);
         nodes
     }
 
-    /// Fails while groups still lack the replicas that this machine has lost with its previous disk.
+    /// Fails until the replicas that were lost with this machine's previous disk have been replaced.
     ///
     /// A seat is a machine's fixed number. Each new disk of the machine gets a new node id, which is derived from that number.
-    /// A seat that runs without `--join` and is not enrolled always passes, because its cluster may have no directory.
+    /// The check always passes on a node that runs without `--join` and is not enrolled, because its cluster may have no directory.
     fn check_seat(&self) -> Result<(), Unhealed> {
         let (settings, records) = (self.gate.settings(), self.gate.backend().records());
         match settings.identity {
@@ -111,7 +116,7 @@ impl HostBackend {
         }
     }
 
-    /// Returns the groups whose record lists this node as a voter, but which have no local replica.
+    /// Returns the groups that have no local replica, although the directory lists this node as a voter that is not being removed.
     pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
         let (local_groups, catalog) = (self.events.groups(), self.catalog());
         let ordinary_groups = catalog
