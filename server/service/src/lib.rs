@@ -1,9 +1,9 @@
 //! A running multiraft node. [`node::Node`] starts one.
 //!
-//! **This crate is internal to `multiraft-server`.** Depend on that crate instead. Released items keep working, and new items
-//! are private or hidden.
+//! **This crate is internal to `multiraft-server`.** Depend on that crate instead. Items that an earlier release made
+//! public keep working. New items are private, or hidden from the documentation.
 //!
-//! The modules are layers. Each imports only those below it, and the test `layers` checks that.
+//! The modules are layers. Each imports only those below it in this table, and the test `layers` checks that.
 //!
 //! | Layer | Job |
 //! |---|---|
@@ -24,7 +24,7 @@
 //! | `methods` | The table of RPC methods |
 //! | [`config`] | Settings and their sources |
 //! | [`error`] | Why a request was not served |
-//! | `spawning` | Tasks that share their generated code |
+//! | `spawning` | Spawns background tasks as boxed futures, to reduce the code size |
 
 #![forbid(unsafe_code)]
 

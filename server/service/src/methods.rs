@@ -1,4 +1,5 @@
-//! The table of all RPC methods, with each one's required role, rate limiting and forwarding rules.
+//! The table of all RPC methods, with each one's required role, rate limiting and forwarding rules. The dispatcher looks
+//! up each request in it.
 //!
 //! A new RPC takes four steps:
 //!
@@ -29,11 +30,13 @@ pub(crate) const CLUSTER_VERSION: &str = "3.7";
 /// The size of the prefix of each gRPC message: a compression flag and a length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
+/// The service that nodes use among themselves.
 const PEER_SERVICE: &str = "multiraft.cluster.v1.Peer";
 
 /// The class of a method, which determines its rules.
 ///
-/// A call is "charged to" the rate limit of its group or of its client's address.
+/// "Node role" is the role that the caller needs on this node, which is separate from the roles of etcd's users in a group.
+/// "Charged to" names the rate limit that pays for a call: that of its group, or that of its client's address.
 ///
 /// | Kind | Node role | Audited | Charged to | Forwarded without a directory | Retried by the client at another node |
 /// |---|---|---|---|---|---|
@@ -55,11 +58,12 @@ pub(crate) enum Kind {
     LockOrElection,
     /// A method of etcd's `Auth` service. Its messages carry passwords or tokens.
     Auth,
-    /// A method for the root user of a group, which copies the group or changes its leader.
+    /// A method for the root user of a group, which downloads a snapshot of the group or moves its leadership.
     GroupRoot,
     /// A membership change through etcd's API.
     Membership,
-    /// A method of the Node API. It reports a timeout as `DEADLINE_EXCEEDED`, while all other kinds use etcd's timeout error.
+    /// A method of the Node API (`atomix.multiraft.v1.Node`), with the role that it needs. It reports a timeout as
+    /// `DEADLINE_EXCEEDED`, while all other kinds use etcd's timeout error.
     Node(Role),
     /// A method of the node's own services, with the role that it needs.
     Admin(Role),
@@ -75,7 +79,7 @@ pub(crate) enum Shape {
     Unary,
     /// Only the server streams.
     Responses,
-    /// Only the client streams. It may send gigabytes and must wait for the disk, so its stream is not read ahead.
+    /// Only the client streams. It may send gigabytes, faster than the disk can store them, so the node does not read the stream ahead.
     Upload,
     /// Both sides stream.
     Duplex,
@@ -280,7 +284,7 @@ const SERVICES: &[Service] = &[
             unary("UpdateCluster", Admin(Operate)),
         ],
     },
-    // This service is served only on tunnels, the connections between nodes.
+    // This service is served only on the HTTP/2 connections between nodes (tunnels), and never to clients.
     Service {
         name: PEER_SERVICE,
         default_kind: Admin(Operate),
@@ -354,6 +358,7 @@ static BY_PATH: LazyLock<FxHashMap<String, Method>> = LazyLock::new(|| {
 });
 
 impl Method {
+    /// Marks the method as one that the web console may call.
     const fn in_console(self) -> Self {
         Self {
             is_in_console: true,

@@ -7,7 +7,8 @@
 //! ```
 //! The `h2` library resets such a stream before the node sees it. [`Escaper`] therefore replaces the offending characters in the
 //! bytes of the connection, and [`restore`] later extracts the host from the escaped value. The length of the value does not
-//! change, so the HPACK tables of both ends stay in step (RFC 7541 §4.1).
+//! change, so the HPACK tables of both ends stay in step (RFC 7541 §4.1). The listener runs the escaper, and the dispatcher calls
+//! `restore`.
 //!
 //! A client uses one authority for a whole connection. If its first request needs no escaping, no further frames are examined.
 
@@ -29,7 +30,8 @@ const ESCAPES: [(u8, u8); 6] = [
     (b'[', b'('),
     (b']', b')'),
 ];
-/// The substitute for any other special character. A list of endpoints has none, so this substitution need not be reversible.
+/// The substitute for any other special character. A list of endpoints contains no such character, so this substitution need not be
+/// reversible.
 const UNKNOWN: u8 = b'~';
 /// The start of an endpoint list from etcd 3.5.0.
 const LIST_PREFIX: &str = "#initially=[";
@@ -43,12 +45,13 @@ const AUTHORITY_INDEX: usize = 1;
 
 /// Escapes the authorities in a connection's bytes.
 pub(super) struct Escaper {
-    /// An incomplete frame.
+    /// The received bytes that do not form a whole frame yet.
     incomplete_frame: BytesMut,
     /// The number of bytes of the HTTP/2 connection preface that are still to come.
     preface_bytes: usize,
     /// Whether any authority on this connection has needed escaping.
     has_escaped: bool,
+    /// Whether all further bytes pass unchanged.
     is_done: bool,
 }
 
@@ -77,7 +80,8 @@ impl Escaper {
             && let Some(&head) = self.incomplete_frame.first_chunk::<HEAD_BYTES>()
         {
             let head = Head::from(head);
-            self.is_done = head.payload_bytes > FRAME_BYTES; // `h2` ends the connection
+            // An oversized frame is passed on unexamined, because `h2` ends the connection when it sees that frame.
+            self.is_done = head.payload_bytes > FRAME_BYTES;
             if self.incomplete_frame.len() < HEAD_BYTES + head.payload_bytes {
                 break;
             }
@@ -97,7 +101,7 @@ impl Escaper {
     }
 }
 
-/// Returns a HEADERS frame with its authority escaped, if it has a literal one that needs it.
+/// Returns a HEADERS frame with its authority escaped. Returns `None` unless the frame has an invalid authority as an HPACK literal.
 fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
     let flag_bit = |flag| usize::from(head.flags & flag != 0);
     let padding = flag_bit(PADDED) * usize::from(*frame.get(HEAD_BYTES)?);
@@ -154,6 +158,7 @@ fn unescape(authority: &str) -> String {
 /// Advances a header block to the value of its literal `:authority` (RFC 7541 §6).
 fn skip_to_authority(block: &mut &[u8]) -> Option<()> {
     loop {
+        // The leading zero bits of a field's first byte give its representation.
         let (prefix_bits, is_literal) = match block.first()?.leading_zeros() {
             0 => (7, false), // indexed
             // A literal that is added to the table.
@@ -250,6 +255,7 @@ fn endpoints(authority: &str) -> impl Iterator<Item = &str> {
 /// request goes to that group.
 pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<(), Status> {
     let stored = request.extensions_mut().get_mut::<Authority>();
+    // A comma or a substitute shows that the authority is a list of endpoints, or was escaped.
     let is_special = |byte| byte == b',' || original(byte).is_some();
     let Some(Authority(authority)) = stored.filter(|stored| stored.0.bytes().any(is_special))
     else {
@@ -293,7 +299,7 @@ mod tests {
 
     #[test]
     fn an_authority_is_escaped_for_every_chunk_size() {
-        // Padding, priority, a table size, an indexed field, a path, and the authority with a literal name.
+        // The frame has padding, a priority, a table size, an indexed field, a path, and the authority with a literal name.
         let frame = |authority: &[u8]| {
             let before = b"\x02\0\0\0\0\x10\x3f\xe1\x1f\x83\x04\x02/a\x40\x0a:authority\x0a";
             let payload = [before, authority, b"\x86\0\0"].concat();

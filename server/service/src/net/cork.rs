@@ -1,8 +1,9 @@
-//! Combines all ready responses of a connection into one socket write, like `TCP_CORK`.
+//! Combines all ready responses of a connection into one socket write, like `TCP_CORK`. The dispatcher wraps each client
+//! connection in this way.
 //!
 //! Two effects would otherwise cause many system calls:
 //! - The `h2` library flushes after each DATA frame of a KiB or more, so a response of 2 KiB would take three writes.
-//! - Each response wakes the connection's task, which Tokio runs next, so a hundred responses would take a hundred writes.
+//! - Each response wakes the connection's task, and Tokio runs that task next, so a hundred responses would take a hundred writes.
 //!
 //! The bytes are therefore buffered until all runnable tasks have run.
 
@@ -37,6 +38,7 @@ struct Shared<S> {
 #[derive(Default)]
 struct YieldSignal {
     has_fired: AtomicBool,
+    /// Wakes the connection's task, which then writes the buffer.
     writer: AtomicWaker,
 }
 
@@ -86,7 +88,7 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
                 if !has_yielded {
                     has_yielded = true;
                     signal.has_fired.store(false, Ordering::Release);
-                    // Tokio wakes a task that has yielded only after the other runnable tasks. Here it wakes the `YieldSignal`.
+                    // `yield_now` makes Tokio call its waker after the other runnable tasks have run. That waker is the `YieldSignal`.
                     let waker = Waker::from(Arc::clone(&signal));
                     _ = pin!(yield_now()).poll(&mut Context::from_waker(&waker));
                 }

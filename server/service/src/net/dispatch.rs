@@ -15,11 +15,11 @@
 //! If such a node cannot forward a call from an official gRPC library, the call ends with `REFUSED_STREAM`. Those libraries then
 //! retry once on another connection.
 //!
-//! The dispatcher resolves a call's group and credentials once. The metrics, the routing and the handler share the result
-//! (`groups/gate/call.rs`). A call is resolved again if it has had to wait, or if a peer has forwarded it.
+//! The dispatcher *resolves* a call once: it looks up the call's group and credentials. The metrics, the routing and the handler
+//! share the result (`groups/gate/call.rs`). A call is resolved again if it has had to wait, or if a peer has forwarded it.
 //!
-//! Each connection has a credit *balance*. Work that no group pays for lowers it, and a connection is not read while its balance
-//! is negative (see [`crate::admission::address`]).
+//! Each connection has a credit *balance*, which limits the work that no group's rate limit covers. Such work lowers the balance, and
+//! a connection is not read while its balance is negative (see [`crate::admission::address`]).
 
 mod responses;
 
@@ -78,6 +78,7 @@ const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The maximum size of an HTTP/1.1 request head. It equals the limit in HTTP/2.
 const HEAD_BYTES: usize = 16 << 10;
 
+/// The future response of a service.
 type Reply = BoxFuture<Response<Body>, Infallible>;
 
 /// The KV service, which is called without the router.
@@ -100,6 +101,7 @@ pub(crate) struct Dispatcher<K> {
     pub router: Router,
     /// The metrics that count each call.
     pub requests: Arc<CallMetrics>,
+    /// The node's rate limits and memory budgets.
     pub admission: Arc<Admission>,
     /// Nonzero if the log or the store has failed.
     pub failed: Gauge,
@@ -121,6 +123,7 @@ impl<K: DirectKvService> Dispatcher<K> {
     ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
+        // `open` holds the call's reservations in the memory budgets. `call`, below, counts the call in the metrics.
         let (open, from) = client.open(method, request.headers());
         let identified = self.identify(&mut request, method, client, from);
         let is_grpc_call = is_grpc(&request);
@@ -134,9 +137,10 @@ impl<K: DirectKvService> Dispatcher<K> {
             true => Outcome::Served,
             false => Outcome::Failed,
         };
+        // Whether the client's library repeats this call on another connection after `REFUSED_STREAM`.
         let client_retries =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
-        // A lock or election call is not retried, because its first attempt may already have joined the wait queue.
+        // A lock or election call that has started must not be retried, because it may already have joined the wait queue.
         let may_retry = client_retries && method.kind != Kind::LockOrElection;
         let is_unary_kv_call =
             is_grpc_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
@@ -154,6 +158,7 @@ impl<K: DirectKvService> Dispatcher<K> {
             Ok((RequestBody::of(request, method, Arc::clone(&open))?, target))
         });
         let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
+        // A failed node refuses a call that it does not forward, if the client then tries another connection.
         let is_refused = self.failed.get() != 0 && client_retries && !is_forwarded;
         let for_router = |request| RequestBody::for_router(request, &client.batches);
         let serve = |request| -> BoxFuture<_, _> {
@@ -214,12 +219,12 @@ impl<K: DirectKvService> Dispatcher<K> {
         }
     }
 
-    /// Delays a call to etcd's API until the node has finished starting, if it runs as an etcd member.
+    /// Delays a call to etcd's API until the node has finished starting, if the node runs in place of an etcd member.
     fn delay_until_started(&self, method: Method, reply: Reply) -> Reply {
         let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcd_api());
         match forwarder.and_then(|forwarder| forwarder.startup_wait()) {
-            Some(opened) => Box::pin(async {
-                opened.await;
+            Some(startup) => Box::pin(async {
+                startup.await;
                 reply.await
             }),
             None => reply,
@@ -227,6 +232,7 @@ impl<K: DirectKvService> Dispatcher<K> {
     }
 
     /// Resolves a call's group and credentials. Counts the call for the node, and for its group if the group is on this node.
+    /// Returns the handle that counts the call, and the resolved group and credentials.
     fn begin(
         &self,
         request: &mut Request<Incoming>,
@@ -302,9 +308,11 @@ impl<K: DirectKvService> Dispatcher<K> {
 /// Where a request is served.
 enum Target {
     Local,
-    /// On this node, for a peer that has forwarded the call. The peer can try other members if this one fails.
+    /// On this node, for a peer that has forwarded the call. The peer can try other members if this node fails.
     LocalForPeer(Arc<Forwarder>, GroupId),
+    /// On another node.
     Forward(Arc<Forwarder>, (ForwardTarget, Protocol)),
+    /// Nowhere: the request fails with this status.
     Refuse(Status),
 }
 
@@ -322,7 +330,7 @@ struct ResponseFuture {
     reply: Reply,
     /// Counts the call in the metrics.
     call: Option<Call>,
-    /// The call's resolved group and credentials. They are valid until the call first waits.
+    /// The call's resolved group and credentials. They expire after the first poll, because they may change while the call waits.
     resolved: Option<Arc<ResolvedCall>>,
     /// The call's reservations in its connection's budgets.
     open: Option<Arc<OpenCall>>,
@@ -413,6 +421,7 @@ impl<K> Client<K> {
     }
 }
 
+/// The future response to any request: the dispatcher's own future, or a boxed one for the JSON gateway and for peers.
 type Responding = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
 
 impl<K: DirectKvService> hyper::service::Service<Request<Incoming>> for Client<K> {
@@ -520,7 +529,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             (connection, slot) = port.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        // These futures, and `access_lost`, `revocation` and `monitor` below, complete when the connection must be closed.
+        // The next two futures, and `access_lost`, `revocation` and `monitor` below, complete when the connection must be closed.
         let certificate_invalid = port.certificate_invalid(&connection);
         let closed = Box::pin(connection.options.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
@@ -548,7 +557,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             connection.limit_frame_rate(Arc::clone(&client.usage.balance), tenants);
         }
         let access_lost = Arc::clone(&client.principal).access_lost();
-        // Completes when the credentials of the client's tenant are revoked.
+        // Completes when the client's certificate is revoked, if it was issued to a tenant (the clients of one group).
         let revocation = match (&dispatcher.forwarder, &connection.certificate) {
             (Some(forwarder), Some(certificate)) => forwarder.revocation(certificate),
             _ => None,
@@ -558,7 +567,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
         let builder = if is_tunnel { &for_tunnels } else { &builder };
         let mut stopping = stopping.clone();
-        // The cork combines the connection's small writes into larger ones.
+        // `Corked` buffers the connection's small writes, and `cork` sends them to the socket as larger ones.
         let (connection, cork) = Corked::pair(connection);
         // The futures are boxed to save memory. An async block would store each of them twice: once captured, and once pinned.
         let http_connection = builder.serve_connection(TokioIo::new(connection), client);
@@ -568,8 +577,8 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             Box::pin(access_lost),
             Box::pin(monitor),
         );
-        // The signal is `Err` if the client has lost access, `Ok(Some(_))` if the monitor closes the connection, and `Ok(None)` if
-        // the node is stopping. `when_woken` polls these rare events only when one of them has fired.
+        // The signal is `Err` if the client has lost access, `Ok(Some(_))` if `monitor` closes the connection (for example, an idle
+        // one), and `Ok(None)` if the node is stopping. `when_woken` polls these rare events only when one of them has fired.
         let close_signal = when_woken(async move {
             tokio::select! {
                 () = certificate_invalid => Err("its certificate has expired, or is revoked"),

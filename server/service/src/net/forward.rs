@@ -6,7 +6,7 @@
 //! Forwarding matters because etcd's clients rotate through their endpoints, and do not retry a write. Suppose that one of three
 //! endpoints has a failed disk, or lacks the group's data. Without forwarding, a third of the writes would fail.
 //!
-//! A call takes these steps:
+//! The dispatcher passes such a call to the `Forwarder`, and it then takes these steps:
 //! 1. [`route`] decides whether the call is forwarded, and [`members`] lists the nodes to try.
 //! 2. [`offer`] sends the call to one member after another, with the client's identity in its headers ([`envelope`]).
 //! 3. On each member, [`receive`] accepts or declines the call by its [`Fitness`], which says how well its replica can serve.
@@ -18,10 +18,10 @@
 //! Invariants:
 //! - A call gains no rights. It carries the client's certificate chain and tokens, and never an identity of the node.
 //!   The member verifies them against its own CAs, revocation lists and names. The forwarding node vouches only that
-//!   the client has the certificate's key; a node of the cluster could join the group in any case.
+//!   the client has the certificate's key. That trust adds no risk, because a node of the cluster could join the group anyway.
 //! - A token or password that arrived over TLS is forwarded over TLS, or not at all.
-//! - A call is forwarded once, so there are no loops.
-//! - A call goes to a second member only if the first has done nothing for it, or if it changes nothing.
+//! - A forwarded call is never forwarded again, so there are no loops.
+//! - A call goes to a second member only if it has had no effect on the first member, or if it is read-only.
 //! - A slow client cannot stall a shared tunnel ([`relay`](mod@relay)).
 //! - Oversized request headers cannot end a shared tunnel ([`offer`]).
 
@@ -67,16 +67,18 @@ use crate::methods::Method;
 /// The response header of a member that has declined a forwarded call without any effect.
 const DECLINED: &str = "multiraft-declined";
 /// In a response, this header means that the member has declined, but would accept the call if no other member does. In a request,
-/// it means that this has happened: no member is [`Fitness::Fit`].
+/// it means that all members have declined once, because none is [`Fitness::Fit`].
 const LAST_RESORT: &str = "multiraft-leaderless";
-/// Sent with [`LAST_RESORT`] by a member whose disk hangs or is full ([`Fitness::Sick`]), as opposed to [`Fitness::Waiting`].
+/// Sent with [`LAST_RESORT`] by a member whose disk hangs or is full ([`Fitness::Sick`]), as opposed to a member that
+/// waits for a leader or is catching up ([`Fitness::Waiting`]).
 const SICK: &str = "multiraft-sick";
 /// Sent with [`LAST_RESORT`] and [`SICK`] by a leader whose disk is full ([`Fitness::FullLeader`]). Earlier releases ignore this
 /// header, and treat the member as [`Fitness::Sick`].
 const LEADS: &str = "multiraft-leads";
-/// How long a call waits for the local replica to finish its log replay before it is forwarded. Most replays take one round trip.
+/// How long a call waits for the local replica to catch up after its start (its *replay*), before the call is forwarded. Most replays
+/// take one round trip.
 const REPLAY_TIMEOUT: Duration = Duration::from_millis(50);
-/// How long a call waits for a member that accepts it. The catalog may lag behind a replica move.
+/// How long a call is retried while no member accepts it. Retries help because the catalog may lag behind a replica move.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(2);
 const ROUTE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -93,7 +95,7 @@ pub(crate) struct Forwarder {
     has_peer_tls: bool,
     /// The other nodes that store the data of any local group, and when they were listed.
     members_of_all_groups: Mutex<Option<(Instant, Members)>>,
-    /// The client certificate chains of recent calls from peers.
+    /// A cache of the verified client certificate chains of recent calls from peers.
     verified_chains: Mutex<receive::VerifiedChains>,
 }
 
@@ -102,9 +104,11 @@ pub(crate) struct Forwarder {
 pub(crate) enum Protocol {
     /// With one of the official gRPC libraries, which spread calls over their endpoints.
     OfficialGrpc,
+    /// With any other gRPC library.
     OtherGrpc,
     /// Through etcd's JSON gateway.
     Json,
+    /// As a plain HTTP request, for example for a health or metrics page.
     HttpPage,
 }
 
@@ -155,7 +159,7 @@ impl Forwarder {
         self.node.transport.tunnels()
     }
 
-    /// Finds the group and the credentials of a call, and stores them in the request. The group's counters are attached to `open`.
+    /// Finds the group and the credentials of a call, and stores them in the request. The group's metrics are attached to `open`.
     ///
     /// Returns `None` on an error. The call's handler then meets the same error, and reports it.
     pub fn resolve<B>(
@@ -187,15 +191,17 @@ impl Forwarder {
 
     /// Returns a future that completes when this node has first caught up with its group. Calls to etcd's API must await it.
     ///
-    /// Returns `None` unless the node acts as an etcd member and has just started.
+    /// Returns `None` unless the node runs in place of an etcd member and has just started.
     pub fn startup_wait(&self) -> Option<impl Future<Output = ()> + use<>> {
         let gate = &self.node.gate;
         let gate = gate.is_starting_up().then(|| gate.clone())?;
         Some(async move { gate.startup_complete().await })
     }
 
-    /// Returns a future that completes when the tenant credentials in `certificate` are revoked. The connection must then be
-    /// closed, because a stream is authorized only when it opens.
+    /// Returns a future that completes when `certificate` is revoked. The connection must then be closed, because a stream is
+    /// authorized only when it opens.
+    ///
+    /// Returns `None` unless the certificate was issued to a tenant, which is the set of clients of one group.
     pub fn revocation(
         &self,
         certificate: &ClientCertificate,
@@ -229,7 +235,7 @@ impl Forwarder {
         mut local_router: Router,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
-        head.extensions.remove::<Arc<ResolvedCall>>(); // each round resolves it again
+        head.extensions.remove::<Arc<ResolvedCall>>(); // the cached group may be stale after a wait
         let method = Method::of(head.uri.path());
         let upload_error = UploadError::default();
         let upload = Upload::of(body, method, &call, &upload_error).await?;
@@ -243,6 +249,7 @@ impl Forwarder {
                     self.check_no_unnamed_replica()?;
                     break;
                 }
+                // Wait for a current catalog, and route again.
                 ForwardTarget::UnknownGroup => {
                     self.agent.await_current_records().await?;
                     is_catalog_current = true;

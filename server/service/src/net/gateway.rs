@@ -1,4 +1,4 @@
-//! etcd's JSON gateway: `POST /v3/…`.
+//! Implements etcd's JSON gateway, through which clients call the gRPC API with `POST /v3/…`.
 //!
 //! A request is converted to gRPC before the dispatcher sees it, and the response is converted to JSON as the last step. A call
 //! thus passes the same routing, authorization, limits, audit and metrics in both forms.
@@ -52,7 +52,8 @@ static ENDPOINTS: LazyLock<FxHashMap<&str, Endpoint>> = LazyLock::new(|| {
     methods::gateway_paths().map(endpoint).collect()
 });
 
-/// Rewrites the head of a gateway request into its gRPC form. Returns `None` if the request is not for the gateway.
+/// Rewrites the head of a gateway request into its gRPC form, and returns the method that it calls. Returns `None` if the request is
+/// not for the gateway.
 pub(super) fn translate<B>(request: &mut Request<B>) -> Option<Result<&'static Endpoint, Status>> {
     let endpoint = ENDPOINTS.get(endpoint_path(request)?);
     let endpoint = endpoint.ok_or_else(|| Status::not_found("Not Found"));
@@ -72,8 +73,8 @@ impl Endpoint {
         if request.method() != Method::POST {
             return Err(Status::unimplemented("Method Not Allowed"));
         }
-        // Refuse browsers, which send `Origin` with each POST, even after DNS rebinding. A foreign page could otherwise use the
-        // user's certificate, or reach a port that is open only to this machine.
+        // Refuse requests from browsers. A malicious page could otherwise use the user's certificate, or reach a port that is open
+        // only to this machine. A browser sends `Origin` with each POST, even in a DNS rebinding attack.
         let headers = request.headers_mut();
         if headers.contains_key(header::ORIGIN) || headers.contains_key("sec-fetch-site") {
             return Err(Status::permission_denied(
@@ -112,7 +113,7 @@ impl Endpoint {
         })))
     }
 
-    /// Converts a gRPC response into JSON. The head waits for the first message, so that an error gets the right HTTP status.
+    /// Converts a gRPC response into JSON. The HTTP status is sent only after the first message, so that it can reflect an error.
     pub async fn respond(&self, response: Response<Body>) -> Response<Body> {
         let is_stream = self.method.is_server_streaming();
         let header_status = Status::from_header_map(response.headers());
@@ -133,7 +134,7 @@ impl Endpoint {
         };
         match body {
             Ok(body) => {
-                let mut response = reply(StatusCode::OK, body);
+                let mut response = json_response(StatusCode::OK, body);
                 *response.extensions_mut() = head.extensions;
                 response
             }
@@ -199,11 +200,13 @@ impl Endpoint {
 struct JsonRequestReader {
     /// The body, or `None` once it has ended.
     body: Option<Incoming>,
+    /// Parses the JSON objects, and converts each into a gRPC message.
     requests: Requests,
     /// Whether the call takes exactly one message, and none has arrived yet.
     needs_message: bool,
     /// The number of bytes received so far, if the body arrives over HTTP/1.
     http1_bytes: Option<usize>,
+    /// The call's share of its connection's memory budget and rate limit.
     call: Arc<OpenCall>,
 }
 
@@ -237,7 +240,8 @@ impl JsonRequestReader {
             };
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             let data = frame.into_data().unwrap_or_default();
-            // The connection's rate limit has charged these bytes at the higher price of headers. Refund the difference.
+            // The connection's rate limit cannot tell an HTTP/1 body from headers, and has charged these bytes at the higher price of
+            // headers. Refund the difference.
             if let Some(bytes) = &mut self.http1_bytes {
                 self.call
                     .balance()
@@ -270,6 +274,7 @@ struct Received {
 }
 
 impl ResponseReader {
+    /// Reads the next message, without its gRPC prefix. Returns `None` if the call has ended without an error.
     async fn next(&mut self) -> Result<Option<Received>, Status> {
         let Some(prefix) = self.take(PREFIX_BYTES).await? else {
             return Ok(None);
@@ -312,7 +317,7 @@ impl ResponseReader {
     }
 }
 
-fn reply(status: StatusCode, body: Body) -> Response<Body> {
+fn json_response(status: StatusCode, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let json = HeaderValue::from_static("application/json");
@@ -337,7 +342,7 @@ pub(super) fn failure(status: &Status, is_stream: bool) -> Response<Body> {
         Code::DeadlineExceeded => 504,
     };
     let code = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    reply(code, Body::new(Full::new(error_body(status, is_stream))))
+    json_response(code, Body::new(Full::new(error_body(status, is_stream))))
 }
 
 fn error_body(status: &Status, is_stream: bool) -> Bytes {

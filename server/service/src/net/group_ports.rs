@@ -1,4 +1,5 @@
-//! Listens on the ports that are dedicated to single groups.
+//! Listens on the ports that are dedicated to single groups. Each request on such a port goes to the port's group. The node runs
+//! `keep` as a background task.
 //!
 //! A node listens on the port of each group whose data it stores. A node that is registered in the cluster's metadata group (the
 //! directory) listens on the ports of all groups.
@@ -18,7 +19,7 @@ use crate::groups::{Backend, NodeParts};
 /// The delay before a port that could not be opened is tried again.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Keeps the open ports in line with the groups' port settings, until the future is dropped.
+/// Opens and closes listeners as the groups' port settings change, until the future is dropped.
 pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
     // The backend provides the wanted ports, and keeps their states for status requests.
     let backend = node.gate.backend();
@@ -32,7 +33,7 @@ pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
         for port in wanted_ports.values() {
             *groups_per_port.entry(*port).or_default() += 1;
         }
-        // A port that two groups claim stays closed, because its clients could reach the wrong group.
+        // A port that is set for two groups stays closed, because its clients could reach the wrong group.
         let should_listen = |&(group, port): &(GroupId, u16)| {
             wanted_ports.get(&group) == Some(&port) && groups_per_port[&port] == 1
         };

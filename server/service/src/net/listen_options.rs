@@ -1,4 +1,5 @@
-//! Accepts TCP connections on the API's listen addresses, and holds the options of each address.
+//! Accepts TCP connections on the API's listen addresses, and holds the options of each address. The `Listener` takes
+//! these connections, and runs their handshakes.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -49,7 +50,7 @@ impl Protocols {
 pub(crate) struct ListenOptions {
     /// The only group that the address serves, if it is a group's own port.
     pub group: Option<GroupId>,
-    /// Whether the address has no TLS, even if the main API address has.
+    /// Whether the address uses plaintext, even if the main API address uses TLS.
     pub is_plain: bool,
     /// Whether the address accepts both TLS and plaintext. A connection's first byte then decides `is_plain`.
     pub detects_tls: bool,
@@ -93,7 +94,8 @@ impl ListenOptions {
 #[derive(Clone)]
 pub(crate) struct ExtraListeners {
     pub(super) to_main_listener: mpsc::Sender<(Accepted, ListenOptions)>,
-    /// The budget of connection slots. Each listener takes one for its own file descriptor.
+    /// The budget of connection slots, each of which permits one open file descriptor. Each additional listener takes one slot for
+    /// its listening socket.
     pub(super) slots: Arc<Budget<IpAddr>>,
 }
 

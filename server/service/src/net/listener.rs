@@ -1,16 +1,17 @@
-//! Admits the connections of a port, and runs their TLS and HTTP handshakes.
+//! Admits the connections of a port, and runs their TLS and HTTP handshakes. The API port and the metrics port each have a
+//! `Listener`.
 //!
 //! ```text
-//! accepted ─▶ the address's rate limit ─▶ handshake: TLS, first bytes of HTTP ─▶ a slot, held until the connection ends
+//! accepted ─▶ the client address's rate limit ─▶ handshake: TLS, first bytes of HTTP ─▶ a slot, held until the connection ends
 //! ```
 //! A slot is the permission to keep one connection open. The slots are divided among the client addresses, and a connection that
 //! gets no slot is closed.
 //!
-//! Each step before the slot times out after ten seconds. If too many handshakes are pending, the oldest handshake of the address
-//! with the most of them is aborted.
+//! Each step before the slot times out after ten seconds. If too many handshakes are pending, the listener finds the client
+//! address with the most pending handshakes, and aborts that address's oldest one.
 //!
-//! These limits keep file descriptors free for the log and the store. Otherwise: 1. a client keeps opening connections; 2. the log
-//! cannot create its next segment; 3. no group can write any more.
+//! These limits keep file descriptors free for the log and the store. Without them, one client could open connections until the log
+//! cannot create its next segment file, and no group could write any more.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -43,7 +44,8 @@ use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
 /// The timeout for each step of a handshake, in which a client presents its certificate and its HTTP version.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The HTTP/2 connection preface. After it, or after the first byte that differs, hyper's own timers apply.
+/// The HTTP/2 connection preface. The handshake ends after these bytes, or at the first byte that differs from them. From then on,
+/// hyper's own timers apply.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A port that yields the connections that have passed admission and their handshake.
@@ -68,7 +70,7 @@ pub(crate) struct Connection {
     pub from: SocketAddr,
     pub options: ListenOptions,
     pub certificate: Option<ClientCertificate>,
-    /// The bytes sent since the counter was last reset.
+    /// The bytes sent to the client since the last check of the connection's progress, which resets the counter.
     pub written: Arc<AtomicU64>,
     /// The client's certificate chain.
     pub chain: Arc<[CertificateDer<'static>]>,
@@ -117,8 +119,8 @@ impl Connection {
         }
     }
 
-    /// Enables the rate limit for received frames. Each frame is charged to `balance`, and reads wait while that is negative.
-    /// Call this before the first read.
+    /// Enables the rate limit for received frames. Each frame is charged to `balance`, the connection's credit, and reads wait while
+    /// the balance is negative. `tenants` holds the rate limit of each client address. Call this before the first read.
     pub fn limit_frame_rate(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
         if self.is_throttled {
             balance.on_throttled();
@@ -158,6 +160,7 @@ impl Connection {
             if self.escaper.is_none() || buf.filled().len() == start {
                 return Poll::Ready(Ok(()));
             }
+            // The bytes move from `buf` through the escaper into `buffered`. It stays empty until a frame is complete.
             self.escape(&buf.filled()[start..]);
             buf.set_filled(start);
         }
@@ -243,6 +246,7 @@ impl Listener {
     }
 
     fn begin_handshake(&mut self, (stream, from): Accepted, mut options: ListenOptions) {
+        // This registers the pending handshake. `lost` completes if it is aborted in favour of newer ones.
         let mut pending_entry = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
         // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
@@ -461,8 +465,8 @@ mod tests {
         }
     }
 
-    #[tokio::test]
     // "Owes" means that the address has exceeded its rate limit.
+    #[tokio::test]
     async fn a_connection_is_not_read_while_its_address_owes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

@@ -1,4 +1,5 @@
-//! The responses that the dispatcher gives in place of a service.
+//! The error responses that the dispatcher sends itself, instead of a service's response: for a refused call, and for a forwarded
+//! call that this node gives up.
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use crate::admission::request_body::{RequestBody, read_message};
 use crate::methods::Method;
 use crate::net::forward::Forwarder;
 
-/// Returns the local response to a forwarded call, or an error if the local replica becomes unable to serve it first. The peer
-/// that forwarded the call can then try another member.
+/// Awaits `reply`, the local response to a call that a peer has forwarded. Returns an error instead if the local replica becomes
+/// unable to serve the call meanwhile. The peer can then try another member.
 pub(super) fn serve_until_abandoned(
     reply: Reply,
     forwarder: Arc<Forwarder>,

@@ -2,7 +2,7 @@
 //!
 //! The receiver has no connection to the client, so extra headers carry what it would have learnt from one: the client's
 //! certificates and address, and the host name and port that it has used. These headers are trusted only on a tunnel, which is an
-//! HTTP/2 connection between two nodes. If a client sets them itself, they are not passed on.
+//! HTTP/2 connection between two nodes. If a client sets these headers itself, its values are not passed on.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(super) const CERTIFICATE: &str = "multiraft-certificate-bin";
 const CLIENT: &str = "multiraft-client";
 /// The host name that the client has used.
 pub(super) const AUTHORITY: &str = "multiraft-authority";
-/// The id of the directory (the cluster's metadata group) in which the sender has looked up the receiving node.
+/// The id of the sender's directory (the cluster's metadata group). A receiver that belongs to another directory declines the call.
 pub(super) const DIRECTORY: &str = "multiraft-directory";
 /// Present if the client has connected to a port that is dedicated to the group.
 pub(super) const DEDICATED_PORT: &str = "multiraft-own-port";
@@ -38,14 +38,17 @@ const EXTRA_HEAD_BYTES: usize = 512;
 
 /// The parts of a client's identity that are not in its request's headers.
 pub(crate) struct Credentials {
+    /// The client's certificate chain.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// The original `authorization` header. It is removed from the request if it contains one of this node's tokens.
+    /// The original `authorization` header. It is saved here, because authentication removes it from the request if it contains one
+    /// of this node's tokens.
     pub bearer: Option<HeaderValue>,
+    /// The client's address.
     pub from: SocketAddr,
 }
 
 impl Credentials {
-    /// Builds the headers of a forwarded call. The client's other headers are dropped.
+    /// Builds the headers of a forwarded call. Of the client's own headers, only those listed below are kept.
     pub(super) fn headers(
         &self,
         head: &Parts,

@@ -33,7 +33,8 @@ impl Forwarder {
                 .filter_map(with_address)
                 .collect(),
             (None, Some(id)) => self.replicas().other_data_members(id),
-            // A group's name is part of its data. The name may thus belong to any local replica without data, such as a witness.
+            // A group's name is part of its data. An unknown name may thus belong to any local replica without data, such as a
+            // witness (a member that only votes). The members of all local groups are therefore tried.
             (None, None) => self.members_of_all_groups(),
         };
         let facts_about = |node: NodeId, address: &PeerAddress| {
@@ -42,8 +43,10 @@ impl Forwarder {
             let is_down = self.agent.links.is_down(node, address);
             let was_slow =
                 group_id.is_some_and(|id| gate.backend().attempts.was_recently_slow(id, node));
+            // A node's "wish" is the state that the operator has requested for it.
             let is_in_maintenance =
                 node_record.is_some_and(|peer| peer.wish() == Wish::Maintenance);
+            // Near members are preferred: those in this node's zone (failure domain), or, without records, those that are connected.
             let is_near = match node_record {
                 Some(peer) if record.is_some() => peer.zone == gate.settings().zone,
                 _ => self.replicas().connected().contains(&node),
@@ -51,6 +54,7 @@ impl Forwarder {
             MemberFacts {
                 node,
                 is_down,
+                // A node in maintenance is ranked like a slow one.
                 was_recently_slow: was_slow || is_in_maintenance,
                 is_near,
             }

@@ -3,9 +3,9 @@
 //! The `Route` lists the members to try. They come from the *catalog*, which is this node's copy of the cluster's metadata, or else
 //! from a local replica. There are two rounds:
 //! 1. Only a healthy member accepts. A member that declines reports its [`Fitness`], which says how well its replica can serve.
-//! 2. If all have declined, the call is offered as a last resort to those that are fitter than the local replica.
+//! 2. If all have declined, the call is offered as a last resort to the members whose fitness is better than the local replica's.
 //!
-//! If no member accepts, the caller tries again later, serves the call itself, or fails it.
+//! If no member accepts, `Forwarder::forward` tries again later, serves the call itself, or fails it.
 
 use std::time::Instant;
 
@@ -59,7 +59,7 @@ pub(super) enum OfferOutcome {
 enum MemberReply {
     Accepted(Response<Body>),
     Declined(Fitness),
-    /// The member is slow or down, and has not received the call. The call is safe to repeat.
+    /// The member is slow or down. The call is safe to repeat at another member.
     Overdue,
 }
 
@@ -90,7 +90,7 @@ impl<'a> Offer<'a> {
 
     /// Offers the call to each member, and then again to those that would accept it as a last resort.
     ///
-    /// During an election, a stream that requires a leader is retried later instead. This prevents the following sequence:
+    /// During an election, a stream that requires a leader skips the second round, and is retried later. That prevents this sequence:
     /// 1. The leader dies, and the watches that were forwarded to it end.
     /// 2. The client resumes them at once, and a member refuses them with "no leader".
     /// 3. etcd's client treats that error as final, so a Kubernetes API server lists all its objects again.
@@ -148,8 +148,8 @@ impl<'a> Offer<'a> {
             .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
     }
 
-    /// Returns whether this node handles a call that no member accepts. It does so if it has a usable replica. It also does so if
-    /// the catalog has no record of the group, because the local error is then the most informative.
+    /// Returns whether this node handles a call that no member accepts. The node does so if it has a usable replica, or if
+    /// the catalog has no record of the call's group. In the second case, the local error is the most informative one.
     fn is_handled_locally(&self, route: &Route) -> bool {
         self.own_fitness(route) != Fitness::Unable
             || (route.group_ref.is_some() && !route.is_from_catalog)
@@ -164,6 +164,7 @@ impl<'a> Offer<'a> {
             headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
         }
         let has_secret = self.method.kind == Kind::Auth || envelope::has_token(&headers);
+        // A secret may have arrived over TLS if this node's API uses TLS. It must then not cross a plaintext connection to a peer.
         let needs_tls = has_secret && forwarder.node.about.has_tls;
         let may_forward = forwarder.has_peer_tls || !needs_tls;
         may_forward
@@ -203,7 +204,7 @@ impl<'a> Offer<'a> {
         head: &Parts,
         lane: Lane,
     ) -> Result<MemberReply, BackendError> {
-        // Moving on to this member marks the previous one as slow.
+        // A KV call is timed. If it was sent to another member before, `switch_to` records that member as slow.
         if let Some(group) = route.group_id.filter(|_| self.method.kind == Kind::Keys) {
             let attempts = &self.forwarder.node.gate.backend().attempts;
             self.attempt
@@ -253,8 +254,8 @@ impl<'a> Offer<'a> {
 /// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
 fn declined_fitness(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
-        // `ELSEWHERE` marks a call that another node can serve. A lock or an election is not repeated even then, because it may
-        // have entered its wait queue before the replica left the group.
+        // `ELSEWHERE` marks a call that another node can serve. A lock or election call is not repeated even then, because it may
+        // have joined its wait queue before the replica left the group.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::LockOrElection)
             .then_some(Fitness::Unable)
     } else if headers.contains_key(LEADS) {

@@ -4,8 +4,8 @@
 //! The node offers the call in up to two rounds. In the first, only a healthy replica ([`Fitness::Fit`]) accepts it. If all members
 //! decline, the node offers the call again as a last resort, and a less healthy replica may accept it.
 //!
-//! The *directory* is the optional Raft group that stores the cluster's metadata. Without it, only those calls are forwarded to which
-//! every member gives the same response.
+//! The *directory* is the optional Raft group that stores the cluster's metadata. Without a directory, a call is forwarded only if
+//! every member would give the same response.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,6 +44,7 @@ pub(super) struct VerifiedChains {
     /// The verifier that accepted the chains, and the time at which the cache was started.
     verified_by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
     chains: HashMap<Vec<HeaderValue>, ClientCertificate>,
+    /// The total size of the cached chains.
     bytes: usize,
 }
 
@@ -69,18 +70,19 @@ impl VerifiedChains {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the caller must run [`Self::wait_until_abandoned`] beside the call. That ends the call if the
-    /// replica stalls.
+    /// Returns the call's group if the caller must run [`Self::wait_until_abandoned`] concurrently with the call, to end the
+    /// call if the replica stalls.
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
-        request.extensions_mut().remove::<Arc<ResolvedCall>>(); // it was resolved without the client's identity
+        request.extensions_mut().remove::<Arc<ResolvedCall>>(); // the cached lookup lacks the client's identity
         self.check_forwarded(request, method)
             .map_err(|status| with_flag(status, DECLINED))
     }
 
+    /// Does the checks of `admit`, and returns the same result, without the header that marks an error as a declined call.
     fn check_forwarded<B>(
         &self,
         request: &mut Request<B>,
@@ -129,7 +131,8 @@ impl Forwarder {
         if !accepts_call(fitness, round) {
             return Err(refusal(group, fitness));
         }
-        // After a last resort, the peer has no other member to try. A lock or an election may rightly wait for a long time.
+        // A stalled call is given up only if the peer can try another member, which it cannot in the last-resort round. A lock or
+        // election call is never given up, because a long wait is normal for it.
         let may_be_abandoned = round == Round::First
             && method.is_for_any_member()
             && method.kind != Kind::LockOrElection;
@@ -153,11 +156,12 @@ impl Forwarder {
     /// Returns the fitness by which this node accepts or declines a call of this method.
     fn fitness_for_forwarded_call(&self, group: GroupId, method: Method) -> Fitness {
         match self.fitness_for_peers(group) {
-            // A request about this member, such as its status, can be served as a last resort by any replica with a state.
+            // Any replica with a usable state can serve a request about itself, such as its status. `Sick` lets it accept that request
+            // as a last resort.
             Fitness::Unable if !method.is_for_any_member() && self.replicas().is_ready(group) => {
                 Fitness::Sick
             }
-            // A drained node accepts data calls only as a last resort.
+            // `Waiting` makes a drained node accept data calls only as a last resort.
             Fitness::Fit if method.is_for_any_member() && self.is_drained_follower(group) => {
                 Fitness::Waiting
             }
@@ -165,13 +169,14 @@ impl Forwarder {
         }
     }
 
-    /// Returns whether the operator has drained this node, and this node does not lead the group.
+    /// Returns whether the operator has drained this node (moved its leaderships away for maintenance), and this node does not lead
+    /// the group.
     fn is_drained_follower(&self, group: GroupId) -> bool {
         self.node.host.is_drained() && self.replicas().leader(group) != Some(self.own_id())
     }
 
-    /// Returns the replica's fitness for a forwarded call. The peer can try other members, so it need not wait for
-    /// an election here.
+    /// Returns the replica's fitness for a forwarded call. A replica that cannot reach its leader counts as `Waiting`, so that the
+    /// peer tries other members instead of waiting for an election here.
     fn fitness_for_peers(&self, group: GroupId) -> Fitness {
         match self.fitness(group) {
             Fitness::Fit if !self.reaches_leader(group) => Fitness::Waiting,
@@ -181,11 +186,11 @@ impl Forwarder {
 
     /// Completes with an error when the local replica should give up a forwarded call that is still running.
     ///
-    /// A read is declined, so that the peer retries it. An abandoned write has an unknown outcome, so a write ends only when the
-    /// group continues without this replica.
+    /// A read is declined as soon as the replica is not fit, so that the peer retries it elsewhere. A write that is given up has an
+    /// unknown outcome, so it is given up only when the group continues without this replica.
     pub async fn wait_until_abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
-        // Allow one election for a read, and two for a write, before the first check.
+        // The first check comes after one election timeout for a read, and after two for a write.
         let elections = if method.is_repeatable() { 1 } else { 2 };
         tokio::time::sleep(election_time * elections).await;
         loop {
@@ -278,8 +283,8 @@ impl Forwarder {
 
 /// Returns the status that declines a forwarded call, with headers that give the peer the replica's fitness.
 pub(super) fn refusal(group: GroupId, fitness: Fitness) -> Status {
-    // The flags add up: `LAST_RESORT` offers to serve in the second round, `SICK` marks a full or hanging disk, and `LEADS` marks
-    // the leader.
+    // The flags are cumulative: `LAST_RESORT` offers to serve in the second round, `SICK` marks a full or hanging disk, and `LEADS`
+    // marks the leader.
     let last_resort_only = || with_flag(BackendError::NoLeader.into(), LAST_RESORT);
     match fitness {
         Fitness::Fit | Fitness::Waiting => last_resort_only(),

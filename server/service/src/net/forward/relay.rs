@@ -1,10 +1,10 @@
 //! Relays the request and response bodies of a call that this node forwards to a member of the call's group.
 //!
 //! Forwarded calls share a *tunnel*, which is an HTTP/2 connection between two nodes. Its connection-level flow-control window
-//! cannot be exhausted, so memory is limited for each call instead:
+//! is too large to be exhausted. That window therefore does not limit memory, and each call has its own limit instead:
 //! - A unary request is buffered within the client's memory budget.
-//! - A response is relayed frame by frame, as fast as its client reads. The bytes that its flow-control window may buffer are
-//!   reserved in the memory budget of its group.
+//! - A response is relayed frame by frame, as fast as its client reads. The bytes that the call's flow-control window lets this
+//!   node buffer are reserved in the memory budget of the call's group.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -63,14 +63,17 @@ impl UploadError {
 
 /// The body of a request, in a form that can be offered to one member after another.
 pub(super) enum Upload {
+    /// A single message, which is buffered and can be sent again.
     Message(Bytes),
     /// A bidirectional stream, which is held back until a member has accepted the call.
     Duplex(Body),
-    /// A client stream. A member responds only at its end, so the stream cannot be held back, and only one member can be tried.
+    /// A client stream. A member responds only after the stream has ended. The stream therefore cannot be held back, and only one
+    /// member can be tried.
     ClientStream(Body),
 }
 
 impl Upload {
+    /// Prepares a request body for forwarding. A single message is read completely.
     pub async fn of(
         body: Body,
         method: Method,
@@ -125,8 +128,8 @@ fn copied(frame: Frame<Bytes>) -> Frame<Bytes> {
 
 /// Relays a member's response to the client.
 ///
-/// A broken stream ends with UNAVAILABLE, so that etcd's clients resume it. Any other call may already have taken effect, so it
-/// ends with a timeout, which clients do not retry automatically.
+/// If the tunnel fails, a stream ends with UNAVAILABLE, so that etcd's clients resume it. Any other call may already have taken
+/// effect, so it ends with a timeout, which clients do not retry automatically.
 pub(super) async fn relay(
     response: Response<Body>,
     method: Method,
@@ -224,6 +227,7 @@ async fn reserve_response(
     let mut reservation = Box::pin(reservation)
         .await
         .map_err(|_| BackendError::Busy)??;
+    // `add` fails if the budget cannot hold the response. `end` returns the finished reservation.
     if reservation.add(bytes) {
         Ok(reservation.end())
     } else {

@@ -79,7 +79,7 @@ impl Forwarder {
         }
         let local_lookup = gate.group_of_page(&metadata, extensions);
         match self.route_to_group(local_lookup, &metadata, extensions, Method::non_grpc())? {
-            // Such a page is forwarded only if another node may have the default group.
+            // A page that selects no group is served here if the catalog does not know the default group.
             ForwardTarget::UnknownGroup if !selects_group => None,
             target => Some(target),
         }
@@ -144,7 +144,8 @@ impl Forwarder {
             .filter(|record| is_live(record));
         if let Some(id) = group_id {
             let fitness = self.fitness_for_request(id, record, method, metadata);
-            // A call also stays here if the other members' history conflicts with the local replica's.
+            // A call stays here if the local replica is fit and is not being removed. It also stays if the replica's log conflicts with
+            // those of the other members.
             if serves_here(self.own_id(), fitness, record) || self.replicas().is_in_conflict(id) {
                 return None;
             }
@@ -160,8 +161,8 @@ impl Forwarder {
         let group_ref = if group_refs.len() == 1 {
             group_refs.pop()?
         } else {
-            // The request and the client's certificate use different references. Only a node that knows the group's id can check
-            // that they agree, so without the id the call stays here.
+            // The request and the client's certificate refer to the group in different ways, such as by name and by id. Only a node
+            // that knows the group's id can check that both mean the same group, so without the id the call stays here.
             GroupRef::Id(group_id?)
         };
         Some(ForwardTarget::Nodes(Route {
@@ -187,8 +188,9 @@ impl Forwarder {
                 fitness => fitness,
             };
         }
-        // The request is about the member itself, such as its status, and needs none of the group's data. If the operator has placed
-        // the replicas by hand, any of them answers for itself. A replica that the directory has placed must have its state first.
+        // The request is about the member itself, such as its status, and needs none of the group's data. If the operator chooses
+        // the group's members (`is_pinned`, or no record), any local replica can respond. If the directory chooses them, the replica
+        // must have a usable state first.
         let is_placed_by_hand = record.is_none_or(|record| record.is_pinned);
         let can_answer = if is_placed_by_hand {
             self.replicas().has_replica(group)
@@ -205,8 +207,8 @@ impl Forwarder {
 
 /// Whether a node without a directory forwards a request.
 ///
-/// It does so only for etcd's clients, which use an official gRPC library or JSON. The `multiraft` command line expects a response
-/// from the node that it has addressed.
+/// Such a node forwards only for etcd's clients, which use an official gRPC library or JSON. The `multiraft` command line expects a
+/// response from the node that it has addressed.
 fn is_forwarded_without_directory(method: Method, protocol: Protocol) -> bool {
     method.is_for_any_member() && matches!(protocol, Protocol::OfficialGrpc | Protocol::Json)
 }

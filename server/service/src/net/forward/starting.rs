@@ -22,8 +22,8 @@ use super::{DECLINED, with_flag};
 use crate::methods::Method;
 use crate::net::dispatch::tunnel_builder;
 
-/// Declines all calls until the channel closes, which happens when the started node takes over new tunnels. The open tunnels are
-/// then shut down, and the peers dial again.
+/// Declines all calls until the `tunnels` channel closes. It closes when the node has started, and its dispatcher receives the new
+/// tunnels instead. The open tunnels are then shut down, and the peers connect again.
 pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
     let (stop, stopped) = watch::channel(());
     let mut connections = JoinSet::new();
@@ -34,6 +34,7 @@ pub(crate) async fn decline_calls(mut tunnels: mpsc::Receiver<Tunnel>) {
     while connections.join_next().await.is_some() {}
 }
 
+/// Declines the calls on one tunnel. Shuts the tunnel down when the sender of `stopped` is dropped.
 async fn serve(stream: DuplexStream, mut stopped: watch::Receiver<()>) {
     let builder = tunnel_builder().http2_only();
     let connection = builder.serve_connection(TokioIo::new(stream), service_fn(decline));
