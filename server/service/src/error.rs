@@ -48,14 +48,15 @@ pub enum BackendError {
     /// The request cannot be served at the moment, for the given reason.
     #[error("multiraft: {0}")]
     Unavailable(String),
-    /// The request timed out, and its outcome is unknown. The code and the text are exactly etcd's: after any other error, etcd's
-    /// clients resend a write that may have taken effect.
+    /// The request timed out, and its outcome is unknown. The code and the text must be exactly etcd's, because after any other error,
+    /// etcd's clients resend a write that may have taken effect.
     #[error("etcdserver: request timed out")]
     Timeout,
     /// The node is stopping.
     #[error("etcdserver: server stopped")]
     Stopped,
-    /// The node's log has failed ("is fenced") after a write or sync error, or its store has failed. Ask another node.
+    /// The node's Raft log is "fenced", which means unusable after a write or sync error, or its key-value store has failed.
+    /// Ask another node.
     #[error(
         "multiraft: this node's log or store failed, and serves nothing until it is restarted; ask another node"
     )]

@@ -1,4 +1,4 @@
-//! Parsers for the values of flags: durations, hosts, URLs and groups.
+//! Parsers for the values of command-line flags: durations, hosts, URLs, and the names or ids of Raft groups.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const UNITS: [(&str, f64); 9] = [
     ("d", 86_400.0),
 ];
 
-/// Parses an interval that can be turned off: a duration, or `0`, `0s` or `off` for zero.
+/// Parses an interval that can be turned off: a duration such as `1h30m`. The values `0`, `0s` and `off` give zero.
 pub fn parse_period(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     if text == "0" || text.eq_ignore_ascii_case("off") {
@@ -59,7 +59,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(duration)
 }
 
-/// Parses a duration, or a number of milliseconds as in etcd's flag.
+/// Parses a duration, or a number of milliseconds as in etcd's `--election-timeout`.
 pub(super) fn parse_election_timeout(text: &str) -> Result<Duration, String> {
     match text.trim().parse::<u32>() {
         Ok(millis) => parse_duration(&format!("{millis}ms")),
@@ -95,7 +95,7 @@ pub(super) fn parse_url(text: &str) -> Result<String, &'static str> {
         .ok_or("write http://HOST:PORT or https://HOST:PORT")
 }
 
-/// Parses a host to listen on. A port is rejected, because it has a flag of its own.
+/// Parses a host to listen on. A port is rejected, because ports have their own flags.
 pub(super) fn parse_listen_host(text: &str) -> Result<String, String> {
     match parse_host(text)? {
         (host, None) => Ok(host),

@@ -5,7 +5,10 @@
 //!
 //! The field `Node::silence` holds the error of a node that does not respond to the console, and is empty for all other nodes.
 //!
-//! The *directory* is the Raft group that lists all nodes and groups. Its *planner* replaces the replicas of failed nodes.
+//! The *directory* is the Raft group that lists all nodes and groups. Its *planner* replaces the replicas of failed nodes. Its
+//! *survey* is the cluster's state as the directory's leader sees it.
+//!
+//! A function named `of_X` returns the problems of X. The entry point is `of_cluster`, which `merge.rs` calls for each overview.
 
 mod clock;
 mod conflict;
@@ -58,6 +61,7 @@ fn about(node_id: u32, problem: Problem) -> Problem {
     Problem { node_id, ..problem }
 }
 
+/// Builds a remedy: advice for the operator, and a shell command, which may be empty.
 fn remedy(text: impl Into<String>, command: impl Into<String>) -> Remedy {
     Remedy {
         text: text.into(),
@@ -66,6 +70,7 @@ fn remedy(text: impl Into<String>, command: impl Into<String>) -> Remedy {
     }
 }
 
+/// Builds a remedy that is marked as a last resort, because it discards data or a copy of it.
 fn last_resort(text: impl Into<String>, command: String) -> Remedy {
     Remedy {
         is_last_resort: true,
@@ -91,7 +96,7 @@ fn command(subcommand: &str, nodes: &[Node]) -> String {
     format!("multiraft {subcommand} {endpoint_flag}")
 }
 
-/// Returns the `--endpoint` flag for the wanted nodes that are up.
+/// Returns the `--endpoint` flag for the nodes that are up and whose ids pass `is_wanted`.
 fn endpoints(nodes: &[Node], is_wanted: impl Fn(u32) -> bool) -> String {
     let wanted = nodes
         .iter()
@@ -122,6 +127,7 @@ fn start(id: u32, nodes: &[Node]) -> Remedy {
     )
 }
 
+/// Returns the title of a group's problem.
 fn title(id: u32, name: &str, health: Health) -> String {
     let state = match health {
         Health::NoLeader => "has no leader",
@@ -144,6 +150,7 @@ fn at_quota(group_id: u32, name: &str) -> Problem {
     }
 }
 
+/// Returns the problem of a group in which a client has raised an etcd alarm.
 fn with_alarm(group_id: u32, name: &str) -> Problem {
     let title = format!("{} has an alarm", label(group_id, name));
     let cause = "One of its clients has raised the alarm, which stops all puts.";
@@ -157,6 +164,7 @@ fn with_alarm(group_id: u32, name: &str) -> Problem {
     }
 }
 
+/// Returns the words that name a group at the start of a sentence.
 fn label(id: u32, name: &str) -> String {
     if is_directory(id) {
         "The directory".to_owned()
@@ -167,7 +175,8 @@ fn label(id: u32, name: &str) -> String {
     }
 }
 
-/// Warns that this node may be on the minority side of a partition, which looks the same as peers that are down.
+/// Warns that this node may be on the minority side of a partition, if it reaches at most half of the nodes.
+/// From that side, the other nodes appear to be down.
 ///
 /// No warning is given if this node reaches the directory's leader.
 fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
@@ -197,6 +206,7 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
 /// A node that is down is reported once, and not for each group that it degrades.
 ///
 /// `full` maps the ids of the groups at their quota to their names. `alarmed` has the ids of the groups with an etcd alarm.
+/// `name` looks up a group's name by its id.
 pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
@@ -229,6 +239,7 @@ pub(super) fn of_cluster(
             "It serves, with fewer copies than it should have.",
         ),
     ] {
+        // A node that is down explains the degraded groups, and is already listed.
         if health == Health::Degraded && nodes.iter().any(is_down) {
             continue;
         }
@@ -242,6 +253,7 @@ pub(super) fn of_cluster(
         } else {
             effect.to_owned()
         };
+        // Nodes also report `Quota` for a group that lacks disk space. If any disk is low, the title names both causes.
         let mut disks = nodes.iter().filter_map(|node| node.log);
         let may_be_low_disk = health == Health::Quota && disks.any(|log| is_disk_low(&log));
         let title = |id| {
@@ -257,7 +269,7 @@ pub(super) fn of_cluster(
         }));
     }
     if let Some(directory) = directory {
-        // These are the problems that the directory's leader sees.
+        // The directory's leader sees further problems, such as replica moves that are blocked.
         problems.extend(planner::of_survey(directory, nodes));
     }
     problems.extend(serving::without_progress(nodes));
@@ -293,7 +305,7 @@ pub(super) fn of_cluster(
         .collect()
 }
 
-/// Returns the problem of a node that does not respond to the console.
+/// Returns the problem of a node that does not respond to the console. `state` is the node's entry in the directory's survey.
 fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Problem {
     let Node {
         node_id: id,
@@ -345,7 +357,7 @@ fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Pro
     )
 }
 
-/// Returns the most severe problem of a node itself, if it has one.
+/// Returns the most severe problem of a node, if it has one. The problems of its groups are not considered.
 fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     let id = node.node_id;
     let state = directory.and_then(|directory| directory.state(id));
@@ -421,6 +433,8 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
 }
 
 /// Whether the disk is short of space. At least half must be used, so that a small volume is not always reported.
+///
+/// A capacity of 0 means that the volume's size is unknown.
 fn is_disk_low(log: &multiraft_proto::admin::LogStatus) -> bool {
     let is_half_used = log.capacity_bytes == 0 || log.free_bytes < log.capacity_bytes / 2;
     is_half_used && (1..LOW_DISK_BYTES).contains(&log.free_bytes)

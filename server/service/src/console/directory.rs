@@ -14,11 +14,12 @@ use multiraft_server_cluster::{Catalog, is_directory, is_live};
 use super::diagnosis::is_up;
 use crate::groups::NodeParts;
 
-/// The directory's knowledge of the cluster.
+/// The directory's records and survey, as the console uses them.
 #[derive(Default)]
 pub(super) struct Directory {
     /// This node's copy of the records.
     pub catalog: Catalog,
+    /// The leader's observations. Its field `leader` is 0 if no leader has responded.
     pub survey: SurveyResponse,
 }
 
@@ -46,7 +47,7 @@ impl Directory {
         })
     }
 
-    /// Whether a group was deleted, or is a former directory that a recovery has replaced.
+    /// Whether a group was deleted, or is a former directory. A recovery of the directory replaces it with a group of a new id.
     pub fn is_gone(&self, group: u32) -> bool {
         if is_directory(group) {
             return self
@@ -61,10 +62,10 @@ impl Directory {
 
     /// Corrects the health that the nodes have reported for each group id, using the groups' records.
     ///
-    /// - A group that is gone is left out.
+    /// - A group that was deleted or replaced is left out.
     /// - A group whose voters are all down is shown without a leader, because no node is left to report on it.
-    /// - A group whose voters are all up counts as healthy during a move, although its new replica is still catching up.
-    /// - A report that the directory has no leader is left out, because the survey decides that.
+    /// - A group whose voters are all up counts as healthy during a replica move, although its new replica is still catching up.
+    /// - A report that the directory has no leader is left out, because the console takes that fact from the survey.
     pub fn correct(&self, reported: Vec<(u32, Health)>, nodes: &[Node]) -> Vec<(u32, Health)> {
         let mut groups: BTreeMap<_, _> = reported.into_iter().collect();
         for record in self.catalog.groups() {
@@ -104,8 +105,9 @@ mod tests {
             node_id: 1,
             ..Node::default()
         }];
-        // The current directory has the id `u32::MAX`. The id two below it belongs to a directory of another generation.
+        // The current directory has the id `u32::MAX`. The id two below it belongs to a directory that is not the current one.
         let (moving, current) = (Some(Move::default()), u32::MAX);
+        // Each case has a group's record (id, state, voters, replica move), its reported health, and the corrected health.
         for (id, state, voters, step, reported, want) in [
             (7, Deleted, &[1][..], None, Some(NoLeader), None),
             (7, Active, &[2], None, None, Some(NoLeader)),

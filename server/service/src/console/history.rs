@@ -8,11 +8,14 @@ use parking_lot::Mutex;
 use crate::groups::NodeParts;
 use crate::telemetry::process::cpu_time;
 
+/// The time between two samples.
 const PERIOD: Duration = Duration::from_secs(2);
 /// The number of samples that are kept.
 pub(super) const SAMPLES: usize = 150;
 
-/// Field 0 has the sampled values, the newest first. Field 1 is the number of CPU cores that the process used in the last period.
+/// This node's recent samples.
+///
+/// The pair holds the sampled values, the newest first, and the number of CPU cores that the process used in the last period.
 #[derive(Default)]
 pub(super) struct History(pub Mutex<(Series, f64)>);
 
@@ -20,7 +23,7 @@ impl History {
     /// Takes a sample in each period, until the future is dropped.
     #[expect(clippy::cast_precision_loss, reason = "figures for the eye")]
     pub async fn keep(&self, node: &NodeParts) {
-        // The tuple has the time, the CPU time, and the counts of committed entries, log syncs and durable entries.
+        // The tuple has the time (0), the CPU time (1), and the counts of committed entries (2), log syncs (3) and durable entries (4).
         let read_counters = || {
             (
                 Instant::now(),

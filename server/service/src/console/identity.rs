@@ -1,4 +1,5 @@
 //! Finds conflicts that no single node can see: members that disagree about a group's identity, and groups that share a name.
+//! The web console collects a `report` from each node, and passes all of them to `conflicts`.
 //!
 //! An operator can create a second group under an id that is already in use, for example after wiping a disk. A group has no other
 //! identifier, so the two can be told apart only by their memberships. Each node therefore reports the membership of each replica,
@@ -32,6 +33,7 @@ pub(super) enum Conflict {
 }
 
 impl Conflict {
+    /// Returns the ids of the affected groups.
     pub fn groups(&self) -> &[u32] {
         match self {
             Self::Histories { group, .. } => std::slice::from_ref(group),
@@ -89,10 +91,11 @@ impl Replica<'_> {
         self.identity.applied_index >= other.identity.membership_index
     }
 
-    /// Whether the other node's incarnation differs from the one in this replica's membership.
+    /// Whether this replica's membership records an incarnation for the other node that differs from the one which that node reports.
+    /// The result is false while this replica lags behind the other's membership.
     fn has_other_incarnation_of(&self, other: &Self) -> bool {
-        let admitted = self.roster.members.get(&other.node).copied().unwrap_or(0);
-        self.has_applied_membership_of(other) && admitted != 0 && admitted != other.incarnation
+        let recorded = self.roster.members.get(&other.node).copied().unwrap_or(0);
+        self.has_applied_membership_of(other) && recorded != 0 && recorded != other.incarnation
     }
 
     /// Whether a majority of the members report the same membership as this replica. A deposed leader has no such majority.
@@ -103,19 +106,20 @@ impl Replica<'_> {
         2 * all.iter().filter(agree).count() > members.len()
     }
 
-    /// Whether both replicas are leaders, and the other one has a majority but is not a member in this replica's view.
+    /// Whether both replicas are leaders, and `other` is backed by a majority although this replica's membership does not list it.
     fn has_competing_leader(&self, other: &Self, all: &[Self]) -> bool {
         let both_lead = self.identity.is_leader && other.identity.is_leader;
         both_lead && !self.roster.members.contains_key(&other.node) && other.has_majority(all)
     }
 
-    /// Whether the two replicas cannot belong to the same group.
+    /// Whether the two replicas cannot belong to the same group. `all` has every reported replica with their group id.
     fn contradicts(&self, other: &Self, all: &[Self]) -> bool {
         let both_have_applied =
             self.has_applied_membership_of(other) && other.has_applied_membership_of(self);
         let rejects = |one: &Self, other| {
             one.has_other_incarnation_of(other) || one.has_competing_leader(other, all)
         };
+        // Two replicas of one log have the same members once each has applied the other's membership.
         (both_have_applied && self.roster.members != other.roster.members)
             || rejects(self, other)
             || rejects(other, self)

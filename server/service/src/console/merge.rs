@@ -1,4 +1,6 @@
-//! Merges the reports of all nodes into one overview. The contents of a peer's report are not trusted.
+//! Merges the reports of all nodes into the cluster overview that the web console and `multiraft top` show.
+//!
+//! The contents of a peer's report are not trusted, so its lists are truncated and its API address is sanitized.
 
 mod stopped;
 
@@ -22,7 +24,8 @@ pub(super) const MAX_BUSIEST: usize = 8;
 pub(super) const MAX_EVENTS: usize = 60;
 pub(super) const MAX_SLOW: usize = 20;
 
-/// Encodes groups as `(first id, count)` runs of consecutive ids, and one digit for each state. The groups must be sorted by id.
+/// Encodes groups compactly: their ids as `(first id, count)` runs of consecutive ids, and each group's health as one digit.
+/// The groups must be sorted by id.
 pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     let runs = groups.chunk_by(|(one, _), (next, _)| one.checked_add(1) == Some(*next));
     GroupMap {
@@ -36,7 +39,7 @@ pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     }
 }
 
-/// Decodes the groups and their states. A state that only a newer version knows counts as degraded.
+/// Decodes the output of `pack` into group ids and their health. A health value that only a newer version knows counts as degraded.
 pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     let ids = map
         .runs
@@ -49,7 +52,8 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     }))
 }
 
-/// Returns the rates of entries that became durable. An older node reports only committed entries, which are a close estimate.
+/// Returns the rates of entries that became durable. A node of an older release reports only committed entries,
+/// which are a close estimate.
 #[doc(hidden)]
 pub fn durable_entries(series: &Series) -> &[f32] {
     if series.durable_entries.is_empty() {
@@ -59,8 +63,10 @@ pub fn durable_entries(series: &Series) -> &[f32] {
     }
 }
 
-/// Builds the overview. `full` has the names of the groups that have reached their quota. `directory` is the state of the
-/// cluster's metadata group, if there is one.
+/// Builds the overview on node `node_id`, from the `reports` of all nodes by node id.
+///
+/// `full` has the names of the groups that have reached their quota. `directory` is the state of the cluster's metadata group, if
+/// there is one.
 pub(super) fn overview(
     node_id: u32,
     reports: &BTreeMap<u32, Report>,
@@ -79,7 +85,7 @@ pub(super) fn overview(
         if let Some(peer) = as_connected_peer.filter(|peer| !peer.api_address.is_empty()) {
             node.api_address.clone_from(&peer.api_address);
         }
-        // The address goes into commands that an operator pastes into a shell.
+        // Only harmless characters are kept, because the address goes into commands that an operator pastes into a shell.
         node.api_address
             .retain(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
     }
@@ -93,13 +99,14 @@ pub(super) fn overview(
         let reported = || reports.values().find_map(|report| report.names.get(&id));
         recorded.or_else(reported).cloned()
     };
-    // The conditions that stop a group's writes although it has a leader, such as etcd alarms and full disks.
+    // An obstacle is a condition that stops a group's writes although it has a leader, such as an etcd alarm or a full disk.
     let obstacles = Obstacles::new(reports, &nodes);
     let mut problems =
         diagnosis::of_cluster(&nodes, &groups, full, &obstacles.alarmed, name, directory);
     if groups.iter().any(|(_, health)| *health != Health::Healthy) {
         problems.extend(diagnosis::broken_links(reports));
     }
+    // The directory has been diagnosed above, but is not shown among the groups.
     groups.retain(|(id, _)| directory.is_none() || !is_directory(*id));
     let stopped_groups = obstacles.count_stopped(&groups, full);
     show_as_damaged(&mut groups, &obstacles.alarmed);
@@ -118,6 +125,7 @@ pub(super) fn overview(
     }
 }
 
+/// Sets the health of the `affected` groups to `Damaged`, unless it is already worse.
 fn show_as_damaged(groups: &mut [(u32, Health)], affected: &BTreeSet<u32>) {
     for (_, health) in groups.iter_mut().filter(|(id, _)| affected.contains(id)) {
         *health = Health::Damaged.max(*health);
@@ -140,20 +148,21 @@ pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Confli
     overview.groups = Some(pack(&groups));
 }
 
-/// Returns each group's health: the worst state among its running replicas that know a leader, or else `NoLeader`.
+/// Returns each group's health: the worst value among its running replicas that know a leader, or `NoLeader` if there are none.
 /// An otherwise healthy group is degraded if one of its replicas knows no leader, because that replica is cut off.
 fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
     let mut replicas = Vec::new();
     for node in nodes {
-        let own = reports
+        let reported = reports
             .get(&node.node_id)
             .and_then(|report| report.groups.as_ref())
             .into_iter()
             .flat_map(unpack);
         let is_down = diagnosis::is_down(node);
-        replicas.extend(own.map(|(id, health)| (id, (!is_down).then_some(health))));
+        // A node that is down still contributes its group ids, but not their outdated health.
+        replicas.extend(reported.map(|(id, health)| (id, (!is_down).then_some(health))));
     }
-    replicas.sort_by_key(|(id, _)| *id); // merges the sorted runs
+    replicas.sort_by_key(|(id, _)| *id); // each node's list is already sorted, so this only merges the lists
     let merged = replicas
         .chunk_by(|one, next| one.0 == next.0)
         .map(|replicas| {
@@ -216,7 +225,7 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
     all
 }
 
-/// Merges the samples in `own` into `sum`, one by one.
+/// Merges one node's samples (`own`) into the cluster's samples (`sum`), position by position.
 fn combine(sum: &mut Vec<f32>, own: &[f32], merge_sample: fn(f32, f32) -> f32) {
     sum.resize(sum.len().max(own.len()).min(SAMPLES), 0.0);
     for (sum, own) in sum.iter_mut().zip(own) {

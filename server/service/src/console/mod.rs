@@ -9,7 +9,8 @@
 //! Reports are gathered only on demand. Any number of viewers causes at most one round of reports a second.
 //!
 //! A cluster may have a directory: a group that stores a record of each group and of each enrolled (registered) node. The console
-//! then also uses those records. A node that does not respond is *silent*, and its field `silence` has the reason.
+//! then also uses those records. A node that does not respond is *silent*, and its field `silence` has the reason. A *retired*
+//! node has been removed from the cluster for good. A *tenant* is the set of clients of one group.
 
 mod diagnosis;
 mod directory;
@@ -62,15 +63,15 @@ const CONFLICTS_CACHE_TIME: Duration = Duration::from_secs(5);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a retired node may take for a report. Most retired nodes no longer exist.
 const RETIRED_TIMEOUT: Duration = Duration::from_millis(500);
-/// The limit for the number of nodes that are asked, if they are known only from their peers. Enrolled nodes are always asked.
+/// The number of nodes at which the console stops asking further nodes that only their peers know. Enrolled nodes are always asked.
 const MAX_NODES: usize = 256;
 
 /// Gathers and merges the nodes' reports.
 pub(crate) struct Console {
     reporter: Arc<Reporter>,
     cached: Mutex<CachedOverview>,
-    /// Limits concurrent requests for single groups, because a peer serves only a few inquiries (requests on its Raft port) at a
-    /// time.
+    /// Limits how many groups are examined in detail at once, because a peer serves only a few inquiries (requests on its Raft port)
+    /// at a time.
     group_permits: Semaphore,
 }
 
@@ -81,6 +82,7 @@ struct CachedOverview {
     /// The last report of each node, including nodes that have stopped responding.
     reports: BTreeMap<u32, Report>,
     view: Arc<View>,
+    /// The time of the last search for conflicts.
     conflicts_at: Option<Instant>,
     conflicts: Vec<Conflict>,
     /// The problems of retired nodes that still run. They are refreshed together with `conflicts`.
@@ -117,7 +119,7 @@ impl Console {
         self.current_view().await.overview.clone()
     }
 
-    /// Returns the table of tenants, as JSON.
+    /// Returns the table of tenants as JSON, with one row for each group.
     pub async fn tenants(&self) -> Bytes {
         self.current_view().await.tenants.json.clone()
     }
@@ -139,7 +141,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(rows.collect::<Value>().to_string().into())
     }
 
-    /// Returns a group's replicas and problems. Only an operator sees its watches and leases.
+    /// Returns a group's replicas and problems. The group's watches and leases are included only if the viewer's
+    /// `role` is that of an operator.
     pub async fn group(&self, named: GroupRef, role: Role) -> Result<GroupResponse, Status> {
         let view = self.current_view().await;
         let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
@@ -171,7 +174,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(GroupResponse { replicas, problems })
     }
 
-    /// Runs a maintenance action on any node, and returns its outcome.
+    /// Runs a maintenance action (a drain, a snapshot or a leadership transfer) on the node that `request` names. Returns the outcome
+    /// as text.
     pub async fn upkeep(&self, request: UpkeepRequest) -> Result<String, Status> {
         let view = self.current_view().await;
         let id = request.node_id;
@@ -182,7 +186,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(report.await.map_err(failed)?.outcome)
     }
 
-    /// Requests a report from this node or a peer. An error says why there is none.
+    /// Requests a report on the subject `about` from node `id`, which may be this node. An error is the reason why no report arrived.
     fn request_report(
         &self,
         id: u32,
@@ -239,6 +243,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             .collect();
         loop {
             for (id, address) in discovered.drain(..) {
+                // An enrolled node is asked unless its requested state (`wish`) is `Retired`. Other nodes are asked up to `MAX_NODES`.
                 let is_wanted = record(id).map_or(reports.len() < MAX_NODES, |node| {
                     node.wish() != Wish::Retired
                 });
@@ -348,7 +353,8 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Arc::clone(&cached.view)
     }
 
-    /// Returns the conflicts among the nodes that respond. A node of an older version does not know the request.
+    /// Returns the conflicts among the nodes that respond. A node of an older version is left out, because it does not know
+    /// the request.
     ///
     /// With a directory, only diverged histories of existing groups are returned. The directory assigns the names, and reports
     /// their conflicts itself.
@@ -372,7 +378,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     }
 
     /// Returns a problem for each retired node (one that was removed from the cluster) that responds and still has replicas.
-    /// An address that another node has taken over is not dialled.
+    /// A retired node is not contacted if another node has taken over its address.
     async fn running_retired(&self, directory: Option<&Directory>) -> Vec<Problem> {
         let nodes = directory
             .into_iter()
@@ -399,7 +405,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         problems
     }
 
-    /// Replaces the summary of the worst group's problem with its detailed diagnosis.
+    /// Replaces the overview's first problem that concerns a group, which is the worst one, with that group's detailed diagnosis.
     async fn explain_worst_group(
         &self,
         overview: &mut OverviewResponse,
@@ -423,7 +429,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     }
 
     /// Returns the replicas of a group, the most up to date first.
-    /// A node that does not respond is marked as silent, because it may have a replica.
+    /// A node that does not respond is marked as silent in `nodes`, so that the diagnosis does not conclude that it lacks a replica.
     async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
         let _permit = self.group_permits.acquire().await;
         let about = About::Group(GroupRequest { group });
@@ -457,7 +463,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     }
 }
 
-/// Sends a request to a peer's Raft port. Returns the response, or why there is none.
+/// Sends a request to a peer's Raft port. Returns the response, or the reason why none arrived.
 async fn inquire<A: Message + Default>(
     own: &NodeParts,
     (peer, address): (NodeId, &str),

@@ -1,7 +1,7 @@
 //! Builds this node's reports for the web console, which may run on this node or on a peer.
 //!
 //! A cluster may have a *directory*, the group that holds a record of each node and each group. A node with such a record is
-//! *enrolled*.
+//! *enrolled*. A *retired* node has been removed from the cluster for good.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,7 +34,7 @@ use crate::groups::{Backend, NodeParts, convert};
 use crate::operations::Operations;
 use crate::telemetry::process;
 
-/// The maximum number of watches, of leases and of failing groups in a report.
+/// The maximum length of each of these lists in a report: watches, leases, and groups whose calls keep failing.
 const MAX_LISTED: usize = 8;
 /// The maximum number of unhealthy groups whose names are in a report.
 const MAX_NAMES: usize = 64;
@@ -57,6 +57,7 @@ pub(crate) struct Reporter {
 struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
 impl<T: Clone> Cached<T> {
+    /// Returns the cached value if it is younger than `max_age`. Otherwise awaits `make`, and caches its result.
     async fn get(&self, max_age: Duration, make: impl Future<Output = T>) -> T {
         match &mut *self.0.lock().await {
             Some((at, value)) if at.elapsed() < max_age => value.clone(),
@@ -81,7 +82,7 @@ impl Reporter {
         &self.operations.node
     }
 
-    /// Serves a console's request for a report on the subject `about`. A failure is returned in the report's field `error`.
+    /// Serves the console on node `from` with a report on the subject `about`. A failure is returned in the report's field `error`.
     pub async fn respond(&self, from: NodeId, about: Option<About>) -> Report {
         self.try_respond(from, about)
             .await
@@ -125,8 +126,8 @@ impl Reporter {
             .iter()
             .map(|summary| (summary.group.0, health(summary)))
             .collect();
-        // The second survey adds the state machine's problems: a CORRUPT alarm, or a nearly full quota. A group is "without room"
-        // if its quorum needs a voter whose disk is too full for new data.
+        // The state machine's `survey` adds further problems: etcd's CORRUPT alarm, or a nearly full quota. A group is "without room"
+        // if its quorum needs a voter whose disk is too full for new data. Such a group also gets the health `Quota`.
         let mut without_room = Vec::new();
         for (group, bytes, is_corrupt) in host.machine().survey() {
             let lacks_room = gate.backend().quorum_lacks_room(group);
@@ -143,6 +144,7 @@ impl Reporter {
                 });
             }
         }
+        // `Health` is ordered from good to bad. Only the groups that are worse than degraded have their names reported.
         let unhealthy = groups
             .iter()
             .filter(|(_, health)| *health > Health::Degraded);
@@ -166,7 +168,9 @@ impl Reporter {
         let counted = summaries
             .iter()
             .filter(|it| self.is_counted_group(it.group));
+        // `expiry` is the time at which the first of the node's certificates expires.
         let expiry = self.node().expiries().into_iter().flatten().min();
+        // The refused files are the certificate, key and revocation files whose current contents are unusable.
         let refused_files = self.node().refused_files().into_iter();
         let node = Node {
             api_address: about.api_address.clone(),
@@ -220,6 +224,7 @@ impl Reporter {
     /// Returns a warning if the groups' key indexes approach this node's memory limit. It names the group with the largest index,
     /// and counts the groups that may no longer grow.
     fn memory_shortage(&self) -> Option<MemoryShortage> {
+        // `own` returns this node's verdict on its memory. Its `warning` is the group with the largest index.
         let verdict = self.node().gate.admission.growth.own();
         let largest = verdict.warning?;
         Some(MemoryShortage {
@@ -241,9 +246,10 @@ impl Reporter {
     }
 
     /// Whether the overview counts this group.
-    /// It counts neither the directory, nor a deleted or replaced group whose data is still kept.
+    /// The count excludes the directory, and deleted or replaced groups whose data is still kept.
     fn is_counted_group(&self, GroupId(id): GroupId) -> bool {
         if is_directory(id) {
+            // On a node that is not enrolled, a group with an id in the directory's range counts like any other group.
             return !self.operations.agent.is_enrolled();
         }
         let catalog = self.node().gate.backend().catalog();
@@ -307,7 +313,7 @@ impl Reporter {
     }
 
     /// Whether a peer is enrolled and not retired.
-    /// Such a peer forwards the calls of any client, so it has the rights of a member.
+    /// Such a peer forwards the calls of any client, so it has the rights of a member in every group.
     fn is_enrolled(&self, peer: NodeId) -> bool {
         let catalog = self.node().gate.backend().catalog();
         catalog
@@ -315,8 +321,8 @@ impl Reporter {
             .is_some_and(|node| node.wish() != Wish::Retired)
     }
 
-    /// Describes the local replica of a group.
-    /// Watches and leases reveal the group's data, so only its members and enrolled nodes get them.
+    /// Describes the local replica of a group for the console on node `from`. Returns `None` if this node has no such replica.
+    /// Watches and leases reveal the group's data, so they are included only if `from` is a member of the group or is enrolled.
     async fn replica(&self, from: NodeId, group: &str) -> Result<Option<Replica>, Status> {
         let NodeParts {
             about,
@@ -364,6 +370,7 @@ impl Reporter {
             is_corrupt: host.machine().is_corrupt(group),
             ..Replica::default()
         };
+        // The remaining figures need a replica whose state can be read.
         if gate.backend().check_local(group).is_err() {
             return Ok(Some(replica));
         }
@@ -402,7 +409,8 @@ impl Reporter {
         if from != self.node().about.node {
             let backend = self.node().gate.backend();
             let is_member = |group| backend.is_member(GroupId(group), from.get().into());
-            // Any peer may drain this node, which transfers its leaderships. An action on a group needs a member of that group.
+            // Any peer may drain this node, which transfers its leaderships. An action on a group must come from a member
+            // of that group. An enrolled peer may request any action.
             let is_allowed = match action {
                 Action::Drain(_) => self.node().transport.peers().contains_key(&from),
                 Action::Snapshot(request) => is_member(request.group_id),

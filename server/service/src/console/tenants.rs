@@ -1,6 +1,7 @@
-//! The console's table of tenants. It has one row for each group, with its name, size, limits, load and nodes.
+//! Builds the web console's table of tenants. A tenant is the set of clients of one group, so the table has one row for each group,
+//! with its name, size, limits, load and nodes.
 //!
-//! Each node reports figures that it has in memory, so no group is woken or loaded.
+//! Each node reports figures that it has in memory, so no group has to leave quiescence or be loaded from disk.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant};
@@ -19,7 +20,7 @@ use crate::operations::Operations;
 /// A table is cached for this time multiplied by its number of rows. The cost per second thus does not grow with the cluster.
 const CACHE_TIME_PER_ROW: Duration = Duration::from_millis(1);
 
-/// Returns the usage of this node's replicas.
+/// Returns the size, limits, load and backup lag of each of this node's replicas.
 pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     let (backend, machine) = (node.gate.backend(), node.host.machine());
     // Without a limit, `busiest` lists the load of all groups.
@@ -27,6 +28,7 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     let loads: HashMap<_, _> = loads
         .map(|(group, rate, is_throttled)| (group, (rate, is_throttled)))
         .collect();
+    // `survey` lists each local group with its size in bytes.
     let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
         let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
         // The name is reported only for a group without a record in the cluster's metadata. `Table::merge` prefers the record.
@@ -63,7 +65,9 @@ struct Row {
     /// The load in rate-limit units per second, summed over the replicas.
     rate: f64,
     is_throttled: bool,
+    /// Whether any replica has reached its quota.
     is_full: bool,
+    /// The age in seconds of the oldest write that is not in the backup yet.
     backup_lag: Option<u64>,
 }
 
@@ -89,6 +93,7 @@ pub(super) struct Table {
     pub json: Bytes,
     /// The names of the groups that have reached their quota.
     pub full: BTreeMap<u32, String>,
+    /// The time at which the cached table expires.
     fresh_until: Option<Instant>,
 }
 
@@ -118,6 +123,7 @@ impl Table {
                 row.nodes = members(record).collect();
                 row.nodes.sort_unstable();
             }
+            // The table shows neither the directory nor deleted groups.
             rows.retain(|&group, _| !is_directory(group) && !directory.is_gone(group));
         }
         let cells = rows.iter().map(|(group, row)| {

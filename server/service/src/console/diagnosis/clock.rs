@@ -1,4 +1,4 @@
-//! Diagnoses a node whose clock differs from those of its peers.
+//! Adds an entry to the web console's list of problems for a node whose clock differs from those of its peers.
 
 use std::time::Duration;
 
@@ -8,6 +8,8 @@ use super::{about, problem, remedy};
 
 /// Returns a problem if the node's clock is off by a second or more, after rounding. The offset is shown in seconds below two
 /// minutes, in minutes below two hours, and otherwise in hours.
+///
+/// `Health::Degraded` only gives the problem's severity. `about` attributes the problem to the node.
 pub(super) fn of_node(node: &Node) -> Option<Problem> {
     let (id, offset) = (node.node_id, node.clock_offset_seconds);
     let amount = match Duration::try_from_secs_f64(offset.abs().round())

@@ -1,7 +1,9 @@
-//! Diagnoses conflicts: replicas of one group with different histories, and groups that share a name.
+//! Diagnoses conflicts for the web console: replicas of one group with different histories, and groups that share a name.
 //!
 //! Two replicas have different histories if they have the same group id but their logs have diverged or have different origins.
 //! This happens, for example, if the group was created twice.
+//!
+//! Each conflict becomes a problem with the severity `Health::Damaged`, a cause, and remedies (advice with a shell command).
 
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_proto::console::{Health, Node, Problem};
@@ -9,7 +11,7 @@ use multiraft_proto::console::{Health, Node, Problem};
 use super::{MAX_LISTED, about, endpoints, label, last_resort, list, problem, remedy};
 use crate::console::identity::Conflict;
 
-/// Inserts the first few conflicts into `problems`, which is sorted worst first.
+/// Inserts up to `MAX_LISTED` conflicts into `problems`, which is sorted worst first.
 pub fn add_conflicts<'a>(
     problems: &mut Vec<Problem>,
     conflicts: impl Iterator<Item = &'a Conflict> + Clone,
@@ -47,7 +49,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
             "Start each node on its latest volume. Otherwise export the groups that you need from one side, and replace that side's nodes.",
         ));
     }
-    // A `Withdrawal` is the reason why a replica has stopped taking part in its group. It supplies the cause and the remedy.
+    // A `Withdrawal` is the reason why a replica has stopped taking part in its group. It has the texts for the cause and the remedy.
     for (count, state, reason) in [
         (
             node.conflicting_replicas,

@@ -1,8 +1,8 @@
-//! Diagnoses one group: a missing leader, absent or lagging members, damaged replicas, and its quota.
+//! Diagnoses one group for the web console: a missing leader, absent or lagging members, damaged replicas, and its quota.
 //!
 //! Each problem comes with remedies, which are advice and commands for the operator. They depend on whether the cluster has a
 //! *directory*, the metadata group with a record of each node and group. The directory's *planner* replaces dead members
-//! automatically, except in groups that the operator has *pinned*.
+//! automatically, except in groups that the operator has *pinned* to their nodes. A *retired* node has left the cluster for good.
 
 use std::cmp::Reverse;
 
@@ -22,7 +22,7 @@ use super::{
 use crate::config::{is_at_quota, is_near_quota};
 use crate::console::directory::Directory;
 
-/// Returns why a replica has stopped serving although it keeps its data, if it has.
+/// Returns the reason if a replica has *withdrawn*, which means that it has stopped serving but keeps its data.
 fn withdrawal(status: &GroupStatus) -> Option<Withdrawal> {
     Withdrawal::named_in(&status.failure)
 }
@@ -36,6 +36,7 @@ pub fn of_group(
     let Some(newest_status) = replicas.first().and_then(|replica| replica.status.as_ref()) else {
         return Vec::new();
     };
+    // A group that was deleted or replaced needs no diagnosis.
     if directory.is_some_and(|directory| directory.is_gone(newest_status.group_id)) {
         return Vec::new();
     }
@@ -96,12 +97,15 @@ impl Group<'_> {
         }
     }
 
+    /// Returns the group's record in the directory, if it has one.
     fn record(&self) -> Option<&GroupRecord> {
         self.directory?.catalog.group(self.newest_status.group_id)
     }
 
-    /// Returns the remedy that makes the planner replace a member. Returns `None` if the planner will replace the member anyway,
-    /// because its node is retired (has left the cluster for good).
+    /// Returns the remedy that makes the planner replace the member on `node`. Returns `None` if that node is retired, because the
+    /// planner then replaces the member anyway.
+    ///
+    /// `when` is the condition with which the advice begins, such as "Only if node 3 is lost for good".
     fn replacement_remedy(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
         let id = record.group_id;
         let (text, subcommand) = if record.is_pinned {
@@ -142,6 +146,7 @@ impl Group<'_> {
         )
     }
 
+    /// Returns the status that `node` has reported for its replica.
     fn status(&self, node: u32) -> Option<&GroupStatus> {
         self.replicas
             .iter()
@@ -178,7 +183,7 @@ impl Group<'_> {
             };
             return Some((cause, remedy(withdrawal.remedy(), "")));
         }
-        // `silence` is the reason why a node does not respond. This node does respond, but reports no replica.
+        // The last case is a node that responds (its `silence` is empty), but reports no replica of the group.
         (node.silence.is_empty() && self.status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
             if self.record().is_some_and(|record| !record.is_pinned) {
@@ -202,10 +207,11 @@ impl Group<'_> {
     fn leader_problem(&self) -> Option<Problem> {
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
-            // The id 0 means that the directory has no leader.
+            // This group is the directory itself. Its status (`survey`) has the leader id 0 if it has no leader.
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
         }
+        // `Observer` is the API's name for a learner.
         let voters = self
             .newest_status
             .members
@@ -260,7 +266,7 @@ impl Group<'_> {
         Some(self.problem(Health::NoLeader, cause, remedies))
     }
 
-    /// Returns `first`, followed by the remedy that replaces or removes the member. `when` tells the operator when to use that one.
+    /// Returns `first`, followed by a remedy that replaces or removes the member. `when` is the condition for using the second remedy.
     fn remedies(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
         let second = match self.record() {
             Some(record) => self.replacement_remedy(record, node, when),
@@ -269,6 +275,7 @@ impl Group<'_> {
         std::iter::once(first).chain(second).collect()
     }
 
+    /// Returns the remedy that removes a member from a group that has no record in a directory.
     fn removal_remedy(&self, node: u32, when: &str) -> Remedy {
         last_resort(
             format!("{when}: take it out of the group."),
@@ -290,7 +297,7 @@ impl Group<'_> {
             return None;
         }
         if self.status(node).and_then(withdrawal).is_some() {
-            return None; // reported as damage
+            return None; // `damage_problem` reports a withdrawn replica
         }
         if let Some((cause, restart_remedy)) = self.absence(node) {
             let remedies = self.remedies(
@@ -310,6 +317,7 @@ impl Group<'_> {
             .followers
             .iter()
             .find(|follower| follower.node_id == node);
+        // The lag is the larger of two counts: the leader's entries that the member lacks, and its committed but unapplied entries.
         let lag = follower.map_or(0, |follower| follower.lag).max(
             member_status
                 .commit_index
@@ -398,7 +406,7 @@ impl Group<'_> {
             .filter(|replica| is_near_quota(replica.bytes, replica.quota))
             .max_by_key(|replica| is_at_quota(replica.bytes, replica.quota))?;
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
-        // A shift by 19 converts bytes to MiB, and doubles the number.
+        // The suggested quota is twice the current quota or size, whichever is larger. A shift by 19 gives twice the number of MiB.
         let doubled_mib = (quota.max(bytes) >> 19).max(1);
         let raise = if self.record().is_some() {
             remedy(
@@ -446,7 +454,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the problem titles for a group of three members, of which only this replica's node responds.
+    /// Returns the problem titles for a group of three members, of which only node 1 responds. `replica` is its replica.
     fn titles(replica: Replica, others_are_connected: bool) -> Vec<String> {
         let nodes = [1, 2, 3].map(|node_id| Node {
             node_id,

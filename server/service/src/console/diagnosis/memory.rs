@@ -1,4 +1,6 @@
-//! Diagnoses a node that is running out of memory for its indexes. Each group's index is an in-memory map of its keys.
+//! Adds an entry to the web console's list of problems for a node that is running out of memory for its groups' indexes.
+//!
+//! A group's index is an in-memory map of its keys.
 
 use multiraft_proto::console::{Health, Node, Problem};
 
@@ -7,7 +9,7 @@ use super::{about, label, problem, remedy};
 /// Returns a problem if the node reports a memory shortage. The [`Health`] value only gives its severity.
 pub(super) fn of_node(node: &Node) -> Option<Problem> {
     let shortage = node.memory_shortage.as_ref()?;
-    // `stopped_groups` counts the groups that may no longer grow.
+    // `stopped_groups` counts the groups that refuse new data because of the shortage.
     let (health, state, effect) = match shortage.stopped_groups {
         0 => (
             Health::Quota,

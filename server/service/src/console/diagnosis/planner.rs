@@ -1,7 +1,10 @@
-//! Builds the web console's list of problems with the directory, its planner, and the nodes that it lists.
+//! Diagnoses, for the web console, the problems of the directory, of its planner, and of the nodes that the directory lists.
 //!
 //! The directory is the Raft group that lists all nodes and groups. Its leader runs the planner, which moves replicas between
 //! nodes. Each [`Problem`] has a title, a cause, remedies, and a [`Health`] value that serves only as its severity.
+//!
+//! A *survey* is the cluster's state as the directory's leader sees it, and `catalog` is this node's copy of the directory's records.
+//! A *retired* node has left the cluster for good. A node counts as *dead* once it has not reported for a configured time.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +20,11 @@ use multiraft_server_cluster::is_live;
 use super::{MAX_LISTED, command, is_up, label, last_resort, list, problem, remedy, start};
 use crate::console::directory::Directory;
 
-/// Returns the problems in a survey, which is the cluster's state as the directory's leader sees it.
+/// Returns the problems that the directory's survey and records show.
 pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     let survey = &directory.survey;
     let mut problems = Vec::new();
+    // Leader id 0 means that no leader is known.
     if survey.leader == 0 {
         problems.push(without_leader(directory, nodes));
     }
@@ -38,6 +42,7 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     }
     problems.extend(blocked(survey, nodes));
     let live = directory.catalog.groups().filter(|group| is_live(group));
+    // `former_voters` is the count before a command lowered it. It is reset to 0 when the operator restores or accepts the count.
     let with_fewer_voters = live.filter(|group| group.voters < group.former_voters);
     problems.extend(
         with_fewer_voters
@@ -57,11 +62,11 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
 
 /// Returns the problem of a directory without a leader.
 pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
+    // The directory is a group too, so it has a record that lists its voters.
     let voters = directory
-        // The directory's own group record lists its voters.
         .catalog
         .directory()
-        .map_or(&[][..], |own| &own.nodes);
+        .map_or(&[][..], |record| &record.nodes);
     let down: Vec<_> = voters
         .iter()
         .filter(|voter| !is_up(**voter, nodes))
@@ -71,6 +76,7 @@ pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
         .filter(|voter| !directory.catalog.is_retired(***voter));
     let mut remedies: Vec<_> = startable.map(|voter| start(**voter, nodes)).collect();
     let mut cause = "Tenants are served, but nothing is created, moved or healed.".to_owned();
+    // With half of the voters or more down, no quorum is left to elect a leader.
     if 2 * down.len() >= voters.len().max(1) {
         cause = format!(
             "{cause} Of its voters {}, these are down: {}.",
@@ -160,9 +166,10 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
     )
 }
 
-/// Returns the problem of a node that is down because its machine has lost its disk, and now runs under a newer node id.
+/// Returns a problem if node `id` is down because its machine has lost its disk, and that machine now runs under a newer node id.
 ///
-/// A machine has a fixed number, its "seat". Two node ids with the same seat thus belong to the same machine.
+/// A machine has a fixed number, its "seat", under which each new disk gets a new node id. The seat is "healing" until the replicas
+/// of the old id have been replaced.
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
     let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
@@ -182,6 +189,7 @@ fn fewer_voters_problem(group: &GroupRecord, nodes: &[Node]) -> Problem {
     let title = format!("{} has fewer copies", label(id, &group.name));
     let cause = format!("A command has lowered its voters from {former} to {current}.");
     let restore = command(&format!("group manage {id}"), nodes);
+    // The operator chooses the members of a pinned group, and the planner those of any other group.
     let accept = if group.is_pinned {
         command(&format!("group pin {id}"), nodes)
     } else {
@@ -193,6 +201,7 @@ fn fewer_voters_problem(group: &GroupRecord, nodes: &[Node]) -> Problem {
 
 /// Returns the severity of a node's outage, and a text that says what the planner will do about it.
 pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
+    // A node's `wish` is the state that the operator has requested for it.
     let requested_state = state.record.as_ref().map(NodeRecord::wish);
     match (state.replicas, requested_state, state.health()) {
         (0, ..) => (Health::Degraded, "It has no replicas left."),

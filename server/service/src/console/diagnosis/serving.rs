@@ -59,6 +59,7 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
             ),
         );
     }
+    // A replaying replica has known a leader for a while, but has not caught up with it.
     if node.replaying_replicas > 0 {
         add(
             Health::Degraded,
@@ -89,6 +90,7 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
                 ),
             );
         }
+        // The backup's upkeep is its background work, such as uploading full copies and deleting objects.
         Some(backup) if !backup.upkeep_error.is_empty() => add(
             Health::Degraded,
             "cannot maintain its backup",
@@ -101,6 +103,7 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
                 "",
             ),
         ),
+        // This node has no backup bucket, although other nodes have one.
         None if nodes.iter().any(|other| other.backup.is_some()) => add(
             Health::Degraded,
             "has no bucket",
@@ -115,7 +118,7 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
     problems
 }
 
-/// Returns a problem for each group whose calls keep failing at a node.
+/// Returns a problem for each group whose calls keep failing at a node. `name` looks up a group's name by its id.
 pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> Vec<Problem> {
     let responding = nodes.iter().filter(|node| node.silence.is_empty());
     let all = responding.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
@@ -143,7 +146,7 @@ pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> V
 
 /// Returns a problem for each node that is connected to its peers, but makes no progress in its groups.
 pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
-    // This returns the responding nodes that name `peer` in the given list of their report.
+    // `reporters` returns the responding nodes whose report names `peer`. `reported_peers` selects the list to search.
     let reporters = |peer: u32, reported_peers: fn(&Node) -> &[u32]| -> Vec<u32> {
         let responding = nodes.iter().filter(|node| node.silence.is_empty());
         responding
@@ -152,6 +155,7 @@ pub(super) fn without_progress(nodes: &[Node]) -> Vec<Problem> {
             .collect()
     };
     let problem_of = |id: u32| {
+        // A lossy peer responds only to small messages. A stalled peer has a voter that makes no progress, as its leader sees it.
         let reporting_loss = reporters(id, |node| &node.lossy_peers);
         let reporting_stall = reporters(id, |node| &node.stalled_peers);
         let (title, cause, advice) = if !reporting_loss.is_empty() {
@@ -203,6 +207,7 @@ pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
     let pairs = reports
         .keys()
         .flat_map(|&node| unconnected_peers(node).map(move |peer| (node, peer)));
+    // A pair counts only if both nodes report the missing connection. `node < peer` lists each pair once.
     let mutual = pairs
         .filter(|&(node, peer)| node < peer && unconnected_peers(peer).any(|other| other == node));
     let problems = mutual.take(MAX_LISTED).map(|(node, peer)| {

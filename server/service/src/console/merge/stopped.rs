@@ -7,14 +7,16 @@ use multiraft_proto::console::{Health, Node, Report};
 use super::unpack;
 use crate::console::diagnosis::is_down;
 
-/// The reasons for refusing writes, as reported by replicas that have data and a leader. Other replicas may be out of date.
+/// The reasons why groups refuse writes.
+///
+/// Only the reports of replicas that have data and know a leader are used, because other replicas may be out of date.
 #[derive(Default)]
 pub(super) struct Obstacles {
     /// The groups with an etcd alarm, which stops all puts.
     pub alarmed: BTreeSet<u32>,
     /// The groups that cannot commit, because their quorum needs a voter whose disk is full.
     lacking_space: BTreeSet<u32>,
-    /// The groups with an undamaged replica.
+    /// The groups with a replica that can serve: it runs, stores undamaged data, and knows a leader.
     served: BTreeSet<u32>,
 }
 
@@ -25,9 +27,10 @@ impl Obstacles {
         for report in running.filter_map(|node| reports.get(&node.node_id)) {
             // `unpack` decodes the report's compact list into pairs of group id and health.
             let states = report.groups.iter().flat_map(unpack);
+            // `Health` is ordered from good to bad, so this excludes `Damaged` and `NoLeader`.
             let undamaged = states.filter(|(_, health)| *health < Health::Damaged);
             let mut served: BTreeSet<u32> = undamaged.map(|(id, _)| id).collect();
-            // A witness stores no data, so its report does not count.
+            // `witnessed` lists the groups in which the node is a witness, a voter without data. Its report on them does not count.
             for id in &report.witnessed {
                 served.remove(id);
             }
@@ -45,10 +48,12 @@ impl Obstacles {
 
     /// Returns the number of groups that accept no new data.
     ///
-    /// `at_quota` has the groups that had reached their storage quota. It may be outdated, so the health in `groups` must agree.
+    /// `at_quota` has the groups that had reached their storage quota. That list may be outdated, so a group in it counts
+    /// only if its health in `groups` is `Quota` or `Damaged`.
     pub fn count_stopped(&self, groups: &[(u32, Health)], at_quota: &BTreeMap<u32, String>) -> u32 {
         let stopped = groups.iter().filter(|(id, health)| match health {
             Health::NoLeader => false,
+            // The group has no replica left that can serve.
             Health::Damaged if !self.served.contains(id) => true,
             Health::Quota | Health::Damaged if at_quota.contains_key(id) => true,
             _ => self.alarmed.contains(id) || self.lacking_space.contains(id),
