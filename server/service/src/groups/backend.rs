@@ -1,4 +1,6 @@
-//! The interface between the key-value services and the node that runs their groups.
+//! The interface between the key-value services and the node that runs their Raft groups.
+//!
+//! Request handlers call it through the gate (`gate.rs`). `local.rs` implements it for a running node.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -25,7 +27,7 @@ pub struct HeaderInfo {
     pub member_id: u64,
 }
 
-/// The node below the services: its groups, their logs, and their state machine.
+/// A node as the services see it: its groups, their logs, and their state machine.
 pub trait Backend: Send + Sync + 'static {
     /// Appends a command to the group's log, and waits until this node has applied it.
     ///
@@ -37,9 +39,9 @@ pub trait Backend: Send + Sync + 'static {
         timeline: Option<&Arc<Timeline>>,
     ) -> impl Future<Output = Result<ApplyOutcome, BackendError>> + Send;
 
-    /// Waits until the local state machine has applied all entries that were committed before the call (thesis §6.4).
+    /// Waits until the local state machine has applied all entries that were committed before the call (Raft thesis §6.4).
     ///
-    /// Such a wait is called a read barrier. Returns the index that a view of the state must have applied to serve the read.
+    /// Such a wait is called a read barrier. Returns the log index that the state must include to serve the read.
     fn read_barrier(
         &self,
         group: GroupId,
@@ -47,15 +49,15 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Checks that the group has a local replica whose state may be read, however stale it is.
     ///
-    /// Returns the index that a view of the state must have applied to serve the read.
+    /// Returns the log index that the state must include to serve the read.
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError>;
 
-    /// Checks that the local replica still receives the group's new writes. Watches and clients that wait for a lock need them.
+    /// Checks that the local replica still receives the group's new writes ("news"). Watches and lock waiters depend on them.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_local(group).map(drop)
     }
 
-    /// Whether the replica has caught up: it has applied a read index since it started, or since its state was replaced.
+    /// Whether the replica has caught up: it has completed a read barrier since it started, or since its state was replaced.
     #[doc(hidden)]
     fn is_current(&self, group: GroupId) -> bool {
         self.check_local(group).is_ok()
@@ -80,7 +82,7 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Whether the node's client streams should move to other members, because it has just become unhealthy or been cut off.
+    /// Whether the node's client streams should move to other members, because the node has just become unhealthy or been cut off.
     #[doc(hidden)]
     fn is_evicting(&self) -> bool {
         false
@@ -99,7 +101,7 @@ pub trait Backend: Send + Sync + 'static {
         std::future::ready(Ok(None))
     }
 
-    /// Reports that a read has found corruption in the group's local state. The node then replaces that state.
+    /// Reports that a read has found corruption in the group's local state, as `what` describes. The node then replaces that state.
     fn report_damage(&self, group: GroupId, what: String);
 
     /// Requests that the group's local log is compacted as far as possible.
@@ -145,7 +147,8 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the group's storage quota for keys and history, in bytes. 0 means no limit.
     fn group_quota(&self, group: GroupId) -> u64;
 
-    /// Returns the group's rate limit on this node, in request units per second. 0 means no limit.
+    /// Returns the group's rate limit on this node, in request units per second. One unit is about one small put.
+    /// 0 means no limit.
     fn group_rate(&self, group: GroupId) -> u32;
 
     /// Returns the groups that this node believes it leads.

@@ -1,6 +1,6 @@
 //! Ends a long-running call, such as a watch, when its group is renamed or deleted.
 //!
-//! A call resolves its group only once, at its start. If the call outlived a rename:
+//! A call resolves its group only once, at its start. Without this module, a rename could have this effect:
 //! 1. a client watches `orders`;
 //! 2. a restored group takes over that name;
 //! 3. the client writes to the new group, but still watches the old one.
@@ -34,10 +34,13 @@ impl<B: Backend> Binding<B> {
         Ok((Self { gate, group }, credentials))
     }
 
-    /// Fails with UNAVAILABLE if the name or id that the client has sent no longer selects the group. etcd's clients open a new
-    /// stream then.
+    /// Fails with UNAVAILABLE if the name or id that the client has sent no longer selects the group. etcd's clients then open a new
+    /// stream.
     ///
-    /// A group that has only moved to other nodes passes: its revisions and leases stay valid.
+    /// The check succeeds for a group that has only moved to other nodes, because its revisions and leases stay valid.
+    ///
+    /// A *fence* is a log entry after which the group rejects calls that use its former name, or rejects all calls. If the group has
+    /// a fence, the call is also checked against it.
     pub fn check(&self) -> Result<(), Status> {
         let group = self.group;
         let cause =
@@ -49,7 +52,6 @@ impl<B: Backend> Binding<B> {
                 .filter(|name| !self.name_selects_group(name))
             {
                 format!("group {group} was renamed or deleted, and is no longer called {name}")
-            // A fence is a log entry after which the group rejects calls that use its former name, or rejects all calls.
             } else if self.gate.has_fence(group) {
                 return self.gate.check_fence(group);
             } else {
@@ -69,7 +71,8 @@ impl<B: Backend> Binding<B> {
 
     /// Waits until [`Self::check`] fails, and returns its status.
     pub async fn broken(&self) -> Status {
-        // The alarm fires when the group's name changes, and each second while the group is out of service on this node.
+        // `alarm` is a wake-up signal. It fires when the group's name changes, and each second while the group is out of service
+        // on this node.
         let group_changed = self.gate.alarm(self.group);
         loop {
             let notified = group_changed.notified();
@@ -82,7 +85,7 @@ impl<B: Backend> Binding<B> {
 
     /// Runs `call`, and cancels it if [`Self::check`] fails or if the client should move to another member (`Gate::evicted`).
     ///
-    /// A result is discarded if the check fails when it arrives.
+    /// The check runs once more when `call` completes. If it fails, its error replaces the call's result.
     pub async fn guard<T>(
         &self,
         call: impl Future<Output = Result<T, Status>>,

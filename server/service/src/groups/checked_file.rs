@@ -1,4 +1,6 @@
-//! Reads and writes small files in the data directory. Each holds one protobuf message, followed by its CRC-32.
+//! Reads and writes small checksummed files in the data directory, such as the node's copy of the cluster's records.
+//!
+//! Each file holds one protobuf message, followed by its CRC-32.
 
 use std::fs::File;
 use std::io::{self, Write};

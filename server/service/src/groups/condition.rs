@@ -1,4 +1,4 @@
-//! Monitors whether a node's disk is healthy, full, stuck or failed.
+//! Monitors a node's *condition*: whether its disk is healthy, full, stuck (hanging or too slow) or failed.
 //!
 //! [`watch`] is for programs that assemble a node from its parts. A complete node instead runs all
 //! [health rules](multiraft_server_cluster::internal::health), in `local/health.rs`.
@@ -42,8 +42,9 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
         if std::mem::replace(&mut last_condition, condition) != condition {
             driver.report(&Change::Condition(condition)).await;
         }
-        // A shift is a decision to give up this node's leaderships, or to accept them again. This task checks no peers, so it names
-        // no preferred successors (the empty set), and assumes that a transfer is possible (`|| true`).
+        // `step` decides whether this node gives up its leaderships, or accepts leadership again. Such a decision is a "shift".
+        // This task checks no peers, so it names no preferred successors (the empty set), and assumes that a transfer is possible
+        // (`|| true`).
         for shift in leadership.step(now(), condition, &BTreeSet::new(), || true) {
             driver.shift(shift).await;
         }

@@ -1,4 +1,6 @@
-//! Converts between the types of the gRPC API and those of the engine.
+//! Converts between the types of the gRPC API and those of the Raft engine, for the request handlers.
+//!
+//! The API calls a voter a `Member`, and a learner an `Observer`. A witness votes, but stores no data.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,9 +58,10 @@ pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Members
     group(config).map(|(group, membership)| (group, founding(membership)))
 }
 
-/// Prepares the membership of a group that is being created ("founded"), by recording the current version of the command format.
+/// Prepares the membership of a group that is being created ("founded"), by recording the current command format,
+/// which is the version of the encoding of log entries.
 ///
-/// A group with that record reports a cluster id of its own to clients.
+/// A group with a recorded format reports its own cluster id to clients, instead of the id of the whole cluster.
 pub(crate) fn founding(mut membership: Membership) -> Membership {
     membership.formats = Formats::founding(multiraft_kv::command::FORMAT);
     membership
@@ -88,6 +91,7 @@ pub(crate) fn role_of(membership: &Membership, node: NodeId) -> Option<MemberRol
     membership.members.get(&node).map(|member| member.role)
 }
 
+/// Validates one member's configuration, and returns its node id with its role and address.
 fn member(config: MemberConfig) -> Result<(NodeId, Member), Status> {
     let MemberConfig {
         node_id,
@@ -187,6 +191,7 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
     }
 }
 
+/// Converts a follower's progress for the API. `last` is the leader's last log index.
 fn follower_status(follower: &FollowerStatus, last: Index) -> admin::FollowerStatus {
     use admin::follower_status::State as ApiValue;
     let state = match follower.state {

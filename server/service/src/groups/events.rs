@@ -1,10 +1,10 @@
-//! Tracks the state of this node's groups and connections, and streams it to the watchers of `Node.Watch`.
+//! Tracks the state of this node's groups and connections, and streams it to *watchers*, the clients of the gRPC call `Node.Watch`.
 //!
 //! A watcher first gets the current state, and then each later event in order.
 //!
 //! Invariants:
-//! - A watcher sees each event exactly once, and never before the state that it changes. Subscribing and
-//!   publishing hold one lock.
+//! - A watcher sees each event exactly once, and never before the state that the event changes, because subscribing and
+//!   publishing hold the same lock.
 //! - Events pass through a bounded ring buffer ([`feed`]). A watcher that falls too far behind is told how many events it has lost.
 //! - Neither a slow watcher nor a large number of watchers delays the publisher.
 //!
@@ -46,8 +46,8 @@ const MAX_LEADERS: usize = 16;
 /// Receives the engine's events, keeps the state that they describe, and publishes them to watchers.
 pub struct EventHub {
     node: NodeId,
-    /// The random id of the node's data directory. A replica counts as admitted once its group's membership records this id. If it
-    /// is `None`, no events are withheld ([`admission`]).
+    /// The random id of the node's data directory. A replica counts as admitted once its group's membership records this id. If the
+    /// field is `None`, no events are withheld ([`admission`]).
     incarnation: Option<u64>,
     node_state: Mutex<NodeState>,
     feed: Arc<Feed>,
@@ -64,9 +64,9 @@ struct NodeState {
     /// The groups that this node has left and that continue on other nodes, with their last known members.
     left: BTreeMap<GroupId, Arc<Membership>>,
     /// The open connections of each peer and kind, each with its address and the event that announced it. One peer may have
-    /// several for snapshots. No list is empty.
+    /// several connections for snapshots. No list is empty.
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
-    /// See [`EventHub::take_newly_connected`].
+    /// The peers that have connected since the last call of [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
     /// The replicas that have loaded their state, and have not yet caught up with their leader. That phase is called a replay.
     replays: BTreeMap<GroupId, replays::Replay>,
@@ -179,7 +179,7 @@ impl EventHub {
         self.node_state.lock().left.extend(groups);
     }
 
-    /// Returns the task that wakes watchers. The caller must run it, and it never ends.
+    /// Returns the task that wakes watchers when they have new events. The caller must run the task, which never ends.
     pub fn waking(&self) -> impl Future<Output = ()> + Send + 'static {
         let feed = Arc::clone(&self.feed);
         async move { feed.wake_watchers().await }
@@ -278,7 +278,7 @@ fn snapshot_event(group_id: u32, index: u64, event: SnapshotEvent) -> Kind {
 impl EventSink for EventHub {
     fn on_events(&self, events: Vec<GroupEvent>) {
         let mut node_state = self.node_state.lock();
-        let now = SystemTime::now(); // under the lock: times are in the order of the events
+        let now = SystemTime::now(); // read under the lock, so that the timestamps follow the order of the events
         for event in events {
             match event {
                 GroupEvent::MemberReady { group, membership } => {
@@ -312,6 +312,7 @@ impl EventSink for EventHub {
                         let event = timestamped(now, membership_changed(group, node));
                         self.publish_state(&node_state, group, event);
                     }
+                    // The stored events, which new watchers get, are rebuilt to list the current members.
                     let group_state = node_state.groups.entry(group).or_default();
                     let members = &mut group_state.members;
                     members.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
@@ -327,6 +328,7 @@ impl EventSink for EventHub {
                     leader,
                 } => {
                     let group_state = node_state.groups.entry(group).or_default();
+                    // An event that repeats the last term and leader is dropped.
                     if matches!(&group_state.leader, Some(last) if (last.0, last.1) == (term, leader))
                     {
                         continue;
@@ -359,14 +361,15 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, error } => {
-                    // Some errors mean that the replica stops serving but keeps its data.
+                    // A halted replica cannot apply further entries. Some errors also mean that it has withdrawn: it stops serving
+                    // but keeps its data.
                     if let Some(withdrawal) = Withdrawal::of(&error) {
                         node_state.withdrawn.insert(group, withdrawal);
                     }
                     let members = &mut node_state.groups.entry(group).or_default().members;
                     members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
                     // The withheld events are published now. A withheld leader event would otherwise never be sent, because
-                    // the next one is dropped as a duplicate.
+                    // a later event with the same term and leader is dropped as a duplicate.
                     self.release(&mut node_state, group, now);
                     node_state.end_service(group);
                 }
@@ -466,8 +469,8 @@ mod tests {
         };
         let kind = ConnectionKind::Messages;
         hub.on_connection(node(2), &address, kind, ConnectionState::Established);
-        let (node_state, mut live) = hub.subscribe();
-        assert_eq!(node_state.len(), 2, "the last leader and the connection");
+        let (current, mut live) = hub.subscribe();
+        assert_eq!(current.len(), 2, "the last leader and the connection");
         hub.on_events(vec![leader(1, 2), leader(2, 3)]);
         let mut poll_event =
             || Pin::new(&mut live).poll_next(&mut Context::from_waker(Waker::noop()));
@@ -525,8 +528,8 @@ mod tests {
         let kind = ConnectionKind::Snapshots;
         for (state, up) in [
             (Established, 1),
-            (Established, 2), // a second file to the same node
-            (Failed, 2),      // a third one that did not reach it
+            (Established, 2), // a second snapshot transfer to the same node
+            (Failed, 2),      // a third transfer fails to connect
             (Closed, 1),
             (Broken, 0),
             (Established, 1),

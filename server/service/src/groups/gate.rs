@@ -6,7 +6,7 @@
 //! wait in several queues (*lanes*), one for each kind of work, so that one kind does not delay another.
 //!
 //! The methods whose names begin with `ask` query the local state machine. A *read barrier* waits until the local replica has
-//! applied the group's read index.
+//! applied the group's log up to its read index. A parameter `from` has the credentials of the request's sender.
 
 pub(crate) mod call;
 mod counting;
@@ -65,7 +65,8 @@ pub struct Gate<B> {
     pub(crate) wait_queue_permits: Arc<ConcurrencyLimit<(GroupId, u64)>>,
     /// Wakes waiting streams while their group is out of service.
     outages: Arc<OutageMonitor>,
-    /// Set when a node that acts as an etcd member has caught up with its group for the first time since its start.
+    /// Set when the node has caught up with its group for the first time since its start. It is used only if the node acts as an
+    /// etcd member, and so serves a single group.
     startup_complete: Arc<tokio::sync::OnceCell<()>>,
 }
 
@@ -116,6 +117,7 @@ impl<B: Backend> Gate<B> {
         &self.admission.settings
     }
 
+    /// Returns the node's mode, which says whether it serves many groups or acts as a single etcd member.
     pub(crate) fn mode(&self) -> &Mode {
         &self.settings().mode
     }
@@ -142,6 +144,7 @@ impl<B: Backend> Gate<B> {
             .admission
             .tenants
             .of(group, || self.has_local_replica(group));
+        // The token bucket's "quota" is the group's rate limit, which may have changed since the last call.
         tenant.bucket.set_quota(self.backend.group_rate(group));
         tenant
     }
@@ -190,8 +193,8 @@ impl<B: Backend> Gate<B> {
         &self.admission.responses
     }
 
-    /// Returns a signal for streams that wait for a group's writes.
-    /// It fires each second while the group is out of service on this node.
+    /// Returns a wake-up signal for streams that wait for a group's writes. It is unrelated to etcd's alarms.
+    /// The signal fires each second while the group is out of service on this node, and when the group returns or is renamed.
     pub fn alarm(&self, group: GroupId) -> Arc<Notify> {
         OutageMonitor::alarm(&self.outages, group, &self.backend)
     }
@@ -210,8 +213,8 @@ impl<B: Backend> Gate<B> {
         Ok((call.group, call.credentials.clone()))
     }
 
-    /// Fails if the cluster's records have permanently stopped ("sealed") the local replica, or if the client requires a leader and
-    /// the group has none.
+    /// Fails if the client requires a leader and the group has none, or if the local replica is "sealed". A sealed replica must never
+    /// serve again, because its group was deleted or a quorum recovery has left it out.
     fn check_can_serve(&self, group: GroupId, metadata: &MetadataMap) -> Result<(), Status> {
         if self
             .node()
@@ -257,11 +260,13 @@ impl<B: Backend> Gate<B> {
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
-        // The "reach" is the part of a request whose cost depends on the group's state, such as a key range.
+        // The "reach" is the part of a request whose cost depends on the group's state, such as a key range. That cost is estimated
+        // and charged to the rate limit. An expensive request also waits for a permit, which limits how many such requests run.
         let expensive_permit = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_rights(group, from, &request)).await?;
-                let pending = PendingWrite::begin(self, group); // estimating the work needs a quorum
+                // The estimate needs a quorum, so an `Unavailable` error counts as a failed proposal in the metrics.
+                let pending = PendingWrite::begin(self, group);
                 let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
                 pending.end(
                     charged
@@ -274,9 +279,10 @@ impl<B: Backend> Gate<B> {
             None => None,
         };
         if expensive_permit.is_some() {
-            self.check_space(group, &request)?; // earlier requests may have filled the group
+            self.check_space(group, &request)?; // other requests may have filled the group during the wait
         }
-        // All versions know command format 1. A later format needs the support of every member.
+        // A command format is a version of the encoding of log entries. All releases know format 1, but a later format needs the
+        // support of every member.
         if let format @ 2.. = format_of(&request) {
             Box::pin(self.await_format(group, format)).await?;
         }
@@ -304,9 +310,10 @@ impl<B: Backend> Gate<B> {
             let command = by_caller(command, caller).map_err(refused)?;
             outcome = propose(command).await?;
         }
-        // Fails if the group no longer had the client's name for it when it applied the command.
+        // This check fails if the group had lost the name that the client used by the time the command was applied.
         self.check_outcome(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
+        // `take` extracts the response of the expected type `A`.
         let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;
         self.sign_for(group, response.header());
         permit.succeed(response.encoded_len());
@@ -333,7 +340,8 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Looks up the identity or the permissions of a write's sender. The write is already charged to the rate limit.
-    /// Such lookups have their own threads, because a lease renewal that waited behind an export would come too late.
+    /// Such lookups have their own threads. A lease renewal could otherwise wait behind a long read, such as an export, and come
+    /// too late.
     async fn identify<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -349,7 +357,8 @@ impl<B: Backend> Gate<B> {
         self.backend.machine().is_corrupt(group)
     }
 
-    /// Loads a local group into memory, and pins it there. An entry that is applied to an unloaded group returns no outcome.
+    /// Loads a local group's key index into memory, where it stays until the returned pin is dropped.
+    /// A proposal needs the pin, because an entry that is applied to an unloaded group returns no outcome.
     async fn load(&self, group: GroupId) -> IndexPin {
         let pin = self.backend.machine().pin(group);
         if pin.is_loaded() || self.backend.check_local(group).is_err() {
@@ -372,6 +381,7 @@ impl<B: Backend> Gate<B> {
         self.ask_about_on(Lane::Background, group, from, ask).await
     }
 
+    /// As `ask_about`, in the given lane.
     async fn ask_about_on<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -387,7 +397,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Runs a query, and repeats it after a read barrier if the token is unknown.
-    /// Another node may have issued the token, and this one may be behind.
+    /// Another node may have issued the auth token in an entry that this replica has not applied yet.
     async fn retry_if_unknown_token<T, F: Future<Output = Result<T, Status>>>(
         &self,
         group: GroupId,
@@ -402,7 +412,8 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Checks the sender's permission for a request that does not go through the log, and returns the request's group.
+    /// Checks that the sender has the permission `need`, for a request that does not go through the log.
+    /// Returns the request's group.
     ///
     /// A request that needs `root` is refused if the replica does not know the group's users. That is the case on a witness (a
     /// voter without data), and on a replica that still awaits its state.
@@ -440,7 +451,7 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         need: Need,
     ) -> Result<(), Status> {
-        // The group has authentication disabled.
+        // An open group has authentication disabled.
         if self.backend.machine().is_open(group) {
             return Ok(());
         }
@@ -457,7 +468,7 @@ impl<B: Backend> Gate<B> {
         let has_reached_quota = is_at_quota(self.backend.machine().bytes_now(group), quota);
         has_reached_quota
             || self.lacks_disk(group)
-            // A member that is short of memory asks the group to stop growing.
+            // A "stop" forbids the group to grow. A member requests it when it is short of memory.
             || self.admission.growth.stop_of(group).is_some()
     }
 
@@ -481,16 +492,15 @@ impl<B: Backend> Gate<B> {
             return true;
         }
         let quota = self.backend.group_quota(group);
-        let is_slightly_over_quota = !is_at_quota(
+        // `Stop::All` means that a member is so short of memory that even small requests are refused.
+        let is_within_margin = !is_at_quota(
             self.backend.machine().bytes_now(group),
             quota.saturating_add(quota / 16),
         ) && self.admission.growth.stop_of(group) != Some(Stop::All);
-        is_slightly_over_quota
-            && request.encoded_len() <= SMALL_REQUEST_BYTES
-            && !self.lacks_disk(group)
+        is_within_margin && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.lacks_disk(group)
     }
 
-    /// Waits for a read barrier, and returns the index that the read must find applied.
+    /// Waits for a read barrier, and returns the log index that the state must include to serve the read.
     ///
     /// A linearizable read waits for all entries that were committed before the call.
     /// A serializable read usually waits only until the replica has caught up once since its start.
@@ -524,7 +534,8 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let thread_permit = self.admission.store_reads.take((group, lane)).await;
-        // A request in any other lane has already waited for the rate limit, and its permit may still block that lane's queue.
+        // Only these two lanes wait for the rate limit here. A request in any other lane has already waited for it, and must not wait
+        // again, because its own permit may still block that lane's queue.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
@@ -533,7 +544,10 @@ impl<B: Backend> Gate<B> {
 
     /// Runs a read on a blocking thread, and charges its result to the response budget.
     ///
-    /// The read stops if the client leaves. If the budget is exhausted, it waits for memory and starts again.
+    /// `read` passes each increase of the response's size, in bytes, to its callback, and must stop when the callback returns false.
+    /// That happens if the client leaves or the budget is exhausted. In the second case, the read waits for memory and starts again.
+    ///
+    /// Returns the response with its memory reservation. A small response has no reservation.
     pub async fn read_counted<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -574,9 +588,9 @@ impl<B: Backend> Gate<B> {
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
                     weak_reservation.strong_count() > 0 && partial.add(bytes)
+                }) {
                     // The callback has stopped the read. The inner `Err` holds the number of bytes to wait for before the next
                     // attempt, or the refusal if the response can never fit.
-                }) {
                     Err(KvError::Interrupted) => {
                         Ok(Err(partial.wanted().ok_or_else(|| partial.refusal())))
                     }
@@ -683,6 +697,7 @@ fn classify(request: &command::Request) -> (Kind, usize) {
 
 /// Returns the approximate size of a transaction in memory. Each comparison and operation is far larger there than on the wire.
 pub(crate) fn txn_bytes(txn: &TxnRequest) -> usize {
+    /// Counts the comparisons and operations, including those of nested transactions.
     fn parts(txn: &TxnRequest) -> usize {
         let ops = txn
             .success

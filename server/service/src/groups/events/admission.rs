@@ -1,8 +1,11 @@
 //! Withholds a new replica's events until its group has accepted ("admitted") it as a member.
 //!
-//! A bootstrapped replica cannot tell a new group from a wiped disk. Its first events therefore wait until a leader has admitted
-//! it. Otherwise: 1. a controller (a program that manages the nodes) bootstraps a wiped node; 2. the controller sees the event
-//! `member_ready`, and stops the next node; 3. the group has no quorum.
+//! The `EventHub` streams the node's events to clients, such as a controller (a program that manages the nodes). A bootstrapped
+//! replica cannot tell whether its group is new or its own disk was wiped. Its first events therefore wait until a leader has
+//! admitted it. Without that wait:
+//! 1. a controller bootstraps a wiped node, which the group does not count as a member;
+//! 2. the controller sees the event `member_ready`, and stops the next node;
+//! 3. the group has no quorum.
 //!
 //! A node's *incarnation* is the random id of its data directory. The membership records it, so a wiped disk can be recognised.
 
@@ -29,18 +32,20 @@ impl NodeState {
 }
 
 impl EventHub {
+    /// Sets this node's incarnation. A hub without an incarnation withholds no events.
     pub(crate) fn with_incarnation(mut self, incarnation: u64) -> Self {
         self.incarnation = Some(incarnation);
         self
     }
 
-    /// Whether the membership records this node's incarnation.
+    /// Whether the membership records this node's incarnation. Always true for a hub without an incarnation.
     pub(super) fn is_recorded_in(&self, membership: &Membership) -> bool {
         self.incarnation
             .is_none_or(|incarnation| membership.incarnations.get(&self.node) == Some(&incarnation))
     }
 
-    /// Handles a replica that has loaded its state. Its events are withheld if the membership does not record its incarnation.
+    /// Handles a replica that has loaded its state. Its events are withheld if the group has other members, and the
+    /// membership does not record this node's incarnation.
     pub(super) fn on_loaded(
         &self,
         node_state: &mut NodeState,
@@ -61,8 +66,11 @@ impl EventHub {
         node_state.unadmitted.remove(&group);
     }
 
-    /// Publishes the withheld events of replicas that have waited too long for a leader. A controller may wait for the
-    /// `member_ready` of one initial member before it bootstraps the next. A replica that knows a leader by now is skipped.
+    /// Publishes the withheld events of replicas that have waited too long for a leader. A replica that knows a leader by now is
+    /// skipped.
+    ///
+    /// This prevents a deadlock: a controller may wait for the `member_ready` of one initial member before it bootstraps the next,
+    /// and the group cannot elect a leader until then.
     pub(crate) fn announce(&self, groups: &[GroupId]) {
         let mut node_state = self.node_state.lock();
         for &group in groups {

@@ -1,4 +1,6 @@
-//! A ring buffer of recent events for any number of watchers. The cost of publishing does not grow with their number.
+//! A ring buffer of the node's recent events for any number of *watchers*, the clients of the gRPC call `Node.Watch`.
+//!
+//! The publisher is usually a *shard*, one of the threads that run the Raft groups. Its cost does not grow with the number of watchers.
 //!
 //! ```text
 //! shard ─ publish ─▶ ring ◀─ takes new events ─ watcher ◀─ wakes in batches ─ Feed::wake_watchers
@@ -19,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio_stream::Stream;
 
-/// The capacity of the ring. A watcher that lags by more events is cut off.
+/// The capacity of the ring. The stream of a watcher that lags by more events ends with an error.
 pub const RING_EVENTS: usize = 16 << 10;
 /// The batch size: the number of watchers that are woken together.
 pub const LOT: usize = 5;
@@ -33,6 +35,7 @@ const MAX_FETCHED_EVENTS: usize = 64;
 #[derive(Default)]
 pub struct Feed {
     ring: Mutex<Ring>,
+    /// Signals a new event to the task that wakes the watchers.
     published: Notify,
 }
 
@@ -41,7 +44,8 @@ struct Ring {
     events: VecDeque<Event>,
     /// The number of events published so far, which is the sequence number of the next one.
     end: u64,
-    /// The watchers that wait for an event, keyed by ticket. Tickets are consecutive numbers, so the first has waited longest.
+    /// The watchers that wait for an event, keyed by ticket. Tickets are consecutive numbers, so the first entry has
+    /// waited longest.
     waiting: BTreeMap<u64, Waiting>,
     next_ticket: u64,
 }
@@ -65,11 +69,12 @@ pub struct Watcher {
     next: u64,
     /// The events that were copied from the ring, and not returned yet.
     fetched: std::vec::IntoIter<Event>,
+    /// The watcher's entry in the wait queue, while it waits for new events.
     slot: Option<WaiterSlot>,
     has_missed_events: bool,
 }
 
-/// A watcher's entry in the wait queue.
+/// A watcher's handle for its entry in the wait queue.
 struct WaiterSlot {
     ticket: u64,
     woken: oneshot::Receiver<()>,
@@ -111,7 +116,7 @@ impl Feed {
         }
     }
 
-    /// Wakes the watchers that have new events, until the future is dropped. Watchers wait for ever unless it runs.
+    /// Wakes the watchers that have new events, until the future is dropped. Nothing else wakes a waiting watcher.
     pub async fn wake_watchers(&self) {
         loop {
             let batch = self.ring.lock().take_batch();
@@ -170,7 +175,7 @@ impl Stream for Watcher {
                 return Poll::Ready(Some(Ok(event)));
             }
             if let Some(slot) = &mut this.slot {
-                // A sender is never dropped unused, because only the watcher itself cancels its wait.
+                // The channel cannot close without a wake-up, because only the watcher itself cancels its wait.
                 let woken = ready!(Pin::new(&mut slot.woken).poll(cx));
                 assert_eq!(woken, Ok(()));
                 this.slot = None;
@@ -247,7 +252,7 @@ mod tests {
         feed.publish(event(1));
         let mut watcher = feed.watch();
         for term in 2..200 {
-            feed.publish(event(term)); // more than are taken at once
+            feed.publish(event(term)); // more than `MAX_FETCHED_EVENTS`
         }
         for term in 2..200 {
             assert_eq!(poll_once(&mut watcher), ready_with(event(term)));

@@ -1,6 +1,8 @@
 //! Queries for the leaders and members of this node's groups. The [`EventHub`] answers them from the events that it has seen.
 //!
 //! The tuple `GroupState::leader` holds the newest term (`.0`) and that term's leader, if one is known (`.1`).
+//!
+//! A *witness* is a voter that stores no data. All other members are *data members*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +28,7 @@ impl EventHub {
         node_state.left.contains_key(&group) && !node_state.groups.contains_key(&group)
     }
 
-    /// Whether this node has ever left the group while other members remained.
+    /// Whether other members remained when this node last left the group. The result stays true after the node has joined again.
     pub(crate) fn has_left(&self, group: GroupId) -> bool {
         self.node_state.lock().left.contains_key(&group)
     }
@@ -54,6 +56,7 @@ impl EventHub {
         Some((Arc::clone(&group.membership), leader))
     }
 
+    /// Returns the Raft configuration of a group that has a local replica.
     pub(crate) fn configuration(&self, group: GroupId) -> Option<Configuration> {
         Some(self.replica(group)?.0.configuration())
     }
@@ -149,16 +152,16 @@ impl EventHub {
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
-        // `replays` lists the replicas that have loaded a state, and have not yet caught up with their leader.
         let without_state = groups.filter(|group| self.lacks_state(group));
+        // `replays` lists the replicas that have loaded a state, and have not yet caught up with their leader.
         let replaying = node_state
             .replays
             .keys()
             .filter_map(|group| node_state.groups.get(group));
-        let without_state = without_state
+        let cannot_serve = without_state
             .chain(replaying)
             .map(|group| &group.membership);
-        self.other_nodes_with_data(node_state.left.values().chain(without_state))
+        self.other_nodes_with_data(node_state.left.values().chain(cannot_serve))
     }
 
     /// Whether any local replica is a witness, awaits a snapshot, or is still catching up.
@@ -168,7 +171,7 @@ impl EventHub {
         !node_state.replays.is_empty() || groups.any(|group| self.lacks_state(group))
     }
 
-    /// Whether the local replica has no usable state, or is a witness (a voter that stores no data).
+    /// Whether the local replica has no usable state, or is a witness.
     fn lacks_state(&self, group: &GroupState) -> bool {
         let own = group.membership.members.get(&self.node);
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
@@ -190,7 +193,7 @@ impl EventHub {
             .collect()
     }
 
-    /// Returns the members that store a group's data, if the local replica is a witness and so stores none.
+    /// Returns a group's data members if the local replica is a witness, and otherwise `None`.
     pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
         let node_state = self.node_state.lock();
         let group = node_state.groups.get(&group)?;

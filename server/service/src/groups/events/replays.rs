@@ -6,9 +6,17 @@
 //! NoState ─ a replay begins ─▶ Replaying ─ the replica applies a read index ─▶ Current ─ its state is damaged ─▶ NoState
 //! ```
 //!
-//! A replaying replica serves nothing. Otherwise: 1. a group enables authentication; 2. a replica restarts from an older
-//! state; 3. it accepts a watch without credentials; 4. that watch receives all later writes. Reaching the replica's own commit
-//! index is not enough to end the replay, because that index is not stored with every write (thesis §3.8).
+//! The phases are the variants of `Standing`. To *apply a read index*, the replica requests the leader's commit index (`ReadIndex`),
+//! and applies its log up to that index.
+//!
+//! A replaying replica serves nothing. Without that rule:
+//! 1. a group enables authentication;
+//! 2. a replica restarts from an older state;
+//! 3. the replica accepts a watch without credentials;
+//! 4. that watch receives all later writes.
+//!
+//! Reaching the replica's own commit index is not enough to end the replay, because that index is not stored with every write
+//! (Raft thesis §3.8).
 
 use std::time::SystemTime;
 
@@ -37,7 +45,7 @@ impl NodeState {
         self.replays.insert(group, Replay(self.last_replay));
     }
 
-    /// Returns the replays of the replicas that know a leader. Only they can get a read index.
+    /// Returns the replays of the replicas that know a leader. Only those replicas can get a read index.
     fn led_replays(&self) -> impl Iterator<Item = (GroupId, Replay)> {
         let replays = self.replays.iter().map(|(group, replay)| (*group, *replay));
         replays.filter(|(group, _)| self.leader(*group).is_some())
@@ -80,6 +88,8 @@ impl EventHub {
     /// Returns the replicas that are not in normal service, for the health checks.
     pub(crate) fn unsettled(&self) -> Unsettled {
         let node_state = self.node_state.lock();
+        // A withdrawn replica keeps its data, but must not serve. An unadmitted replica is new, and no leader has confirmed it as a
+        // member yet. `has_admitted` and `knows_leader` are true if they hold for at least one replica.
         Unsettled {
             leaderless: node_state.leaderless.clone(),
             led_replays: node_state.led_replays().map(|(group, _)| group).collect(),
@@ -105,7 +115,7 @@ impl EventHub {
 
     /// Ends a replay, after the replica has applied a read index that was requested during it.
     pub(crate) fn end_replay(&self, group: GroupId, replay: Replay) {
-        let is_witness = self.standing(group) == Standing::Witness; // a witness requests no read index
+        let is_witness = self.standing(group) == Standing::Witness; // a witness (a voter without data) requests no read index
         let mut node_state = self.node_state.lock();
         if node_state.replays.get(&group) == Some(&replay) {
             node_state.replays.remove(&group);

@@ -1,5 +1,7 @@
 //! Resolves a call's group and credentials once, and caches them in the request. The metrics, the routing and the handler share
 //! the result.
+//!
+//! The methods belong to the `Gate`, through which every request of the etcd API reaches its group.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -24,10 +26,13 @@ pub(crate) struct ResolvedCall {
 }
 
 impl ResolvedCall {
-    /// Invalidates this result, so that the next lookup resolves the call again. The dispatcher does so once a call has to wait.
+    /// Invalidates this result, so that the next lookup resolves the call again. The code that dispatches calls to their
+    /// handlers does so once a call has to wait.
     ///
-    /// Otherwise: 1. a client sends its headers; 2. the name moves to another group, or the client loses its access; 3. the
-    /// request's message arrives a minute later, and is admitted to the old group.
+    /// Without the invalidation:
+    /// 1. a client sends its headers, and its call is resolved;
+    /// 2. the name moves to another group, or the client loses its access;
+    /// 3. the request's message arrives a minute later, and is admitted to the old group.
     pub fn expire(&self) {
         self.is_expired.store(true, Relaxed);
     }

@@ -1,7 +1,7 @@
 //! Counts failed proposals and slow `ReadIndex` requests for each group's metrics.
 //!
-//! The counters belong to the [`Gate`], through which request handlers reach the groups. A cancelled call is simply dropped, so
-//! the guards in this module count in their `Drop`.
+//! The counters belong to the [`Gate`], through which request handlers reach the groups. The future of a cancelled call is
+//! dropped, so the guards in this module update the counters in their `Drop`.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use crate::groups::backend::Backend;
 /// The time after which etcd repeats its request for a read index. A longer wait counts as slow.
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
-/// A write that waits for its group.
+/// A guard for a write that waits for its group. It counts a failed proposal unless `end` reports success.
 pub(super) struct PendingWrite<'a, B: Backend> {
     gate: &'a Gate<B>,
     group: GroupId,
@@ -47,7 +47,7 @@ impl<B: Backend> Drop for PendingWrite<'_, B> {
     }
 }
 
-/// A read that waits for its read index.
+/// A guard for a read that waits for its read index. When it is dropped, it counts the wait if that was slow.
 pub(super) struct PendingRead<'a, B: Backend> {
     gate: &'a Gate<B>,
     group: GroupId,

@@ -2,6 +2,7 @@
 //!
 //! A node resolves a group's name from its own copy of the cluster's records, which may be stale. The group's own log therefore
 //! has a fence: an entry after which the group refuses its former name, or all clients. See [`multiraft_kv::fence`].
+//! The records belong to the *directory*, the cluster's metadata group. A node that is registered in it is *enrolled*.
 //!
 //! Each call gets its own copy of the [`Gate`], through which requests reach their groups. The copy stores the name that the client
 //! used in `chosen`, so that later reads and writes of the call can be checked against the fence.
@@ -17,8 +18,8 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Gate<B> {
-    /// Returns a gate for the rest of this call, the selected group and the client's credentials. Fails where [`Self::sender`]
-    /// does.
+    /// Returns this call's own copy of the gate, the selected group, and the client's credentials. Fails in the same cases as
+    /// [`Self::sender`].
     pub(crate) fn enter<T>(
         &self,
         request: &Request<T>,
@@ -57,8 +58,8 @@ impl<B: Backend> Gate<B> {
         is_admitted.then_some(()).ok_or_else(|| fence_error(group))
     }
 
-    /// Whether a serializable read can be served without a quorum. A node that has no contact with the leader of the cluster's
-    /// records cannot trust a name, because the name may belong to another group by now.
+    /// Whether a serializable read can be served without a quorum. An enrolled node without recent contact with the
+    /// directory's leader cannot trust a name, because the name may belong to another group by now.
     pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
         let records = self.backend.records();
         let is_name_current =
@@ -66,13 +67,14 @@ impl<B: Backend> Gate<B> {
         is_name_current && self.check_fence(group).is_ok()
     }
 
-    /// Waits for a read barrier, and then checks this call against the group's fence.
+    /// Waits until the replica has applied the group's read index, and then checks this call against the fence. Returns that index.
     pub(super) async fn fenced_barrier(&self, group: GroupId) -> Result<Index, Status> {
         let pending = PendingRead::begin(self, group);
         let read_index = self.backend.read_barrier(group).await?;
         drop(pending);
         // A replica that received its first snapshot during this wait must still catch up with the log.
         self.backend.catch_up(group).await?;
+        // The name and the fence may lag behind the log while the group's key index is being loaded into memory.
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
         }
@@ -80,8 +82,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Adds the name that the client used to a command, so that the group can check it against its fence when it applies the
-    /// command. Only a node that is enrolled in a directory (the cluster's metadata group) adds the name, because no other node
-    /// logs fences.
+    /// command. Only an enrolled node adds the name, because no other node writes fences to a log.
     pub(super) fn addressed(&self, command: Bytes) -> Bytes {
         match self.chosen() {
             Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
@@ -89,10 +90,10 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Fails if the group no longer had the name that the client used when it applied a command.
+    /// Fails if the group had lost the name that the client used by the time a command was applied.
     ///
-    /// A group with a fence has refused such a command. A group without a fence has applied it, so the client gets a timeout, which
-    /// means that the outcome is unknown.
+    /// A group with a fence has refused such a command, so the client is told to retry. A group without a fence has applied the
+    /// command, so the client gets a timeout, which means that the outcome is unknown.
     pub(super) fn check_outcome(
         &self,
         group: GroupId,

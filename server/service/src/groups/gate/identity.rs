@@ -2,6 +2,9 @@
 //!
 //! A request can select its group by its port, its metadata or its host name. A client's certificate can also name a group, and
 //! then restricts the client to that group. A request that selects no group goes to the node's default group.
+//!
+//! The methods belong to the `Gate`, through which every request of the etcd API reaches its group. The *records* are this node's
+//! copy of the cluster's list of nodes and groups. A node that is registered in that list is *enrolled*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,6 +55,7 @@ impl<B: Backend> Gate<B> {
         on_refusal: impl FnOnce(),
     ) -> Result<SelectedGroup, Status> {
         let certified = self.group_of_certificate(extensions)?;
+        // The node's access rules apply to an identified client whose certificate is not restricted to one group.
         if let (None, Some(access), Some(names)) =
             (&certified, self.backend.access(), self.client(extensions)?)
         {
@@ -75,7 +79,7 @@ impl<B: Backend> Gate<B> {
 
     /// Combines the group of the client's certificate with the group that the request names. Both must be the same group.
     ///
-    /// Fails for a deleted group, and for the directory (the group that lists the cluster's nodes and groups).
+    /// Fails for a deleted group without a readable local replica, and for the directory (the group that stores the records).
     fn select_group(
         &self,
         certified: Option<SelectedGroup>,
@@ -98,6 +102,7 @@ impl<B: Backend> Gate<B> {
                 )));
             }
         };
+        // The value is `None` for a group without a record, and `Some(false)` for a deleted group.
         let is_live_in_records = self.backend.records().read().group(group.0).map(is_live);
         match is_live_in_records {
             Some(_) if is_directory(group.0) => Err(Status::permission_denied(format!(
@@ -136,6 +141,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<Option<GroupRef>, Status> {
         let routes = self.backend.routes();
         let port_group = extensions.get().map(|&DedicatedPort(group)| group);
+        // `sole_group` is set on a node that acts as an etcd member, and so serves one group on every port.
         let Some(group) = port_group.or(self.mode().sole_group()) else {
             return routes.named(metadata, extensions);
         };
@@ -189,14 +195,15 @@ Status::invalid_argument(format!(
     /// A tenant is the owner of a group. Its id stays the same when a restore replaces the group.
     fn group_refs_in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
         let names = self.client(extensions)?.into_iter();
+        // A node that serves only one group ignores the certificate's host names.
         let names = names.filter(|_| self.mode().sole_group().is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
         let groups = hosts.map(|host| self.backend.routes().in_host(host));
-        let claim = extensions.get().and_then(ClientCertificate::tenant);
-        let of_tenant = claim.map(|claim| {
+        let tenant = extensions.get().and_then(ClientCertificate::tenant);
+        let of_tenant = tenant.map(|tenant| {
             self.backend
                 .records()
-                .group_of_tenant(claim)
+                .group_of_tenant(tenant)
                 .map(GroupRef::Id)
         });
         groups
@@ -207,7 +214,7 @@ Status::invalid_argument(format!(
 
     /// Returns the names that identify a client: those in its certificate, or the name of its access token.
     ///
-    /// Returns `None` for an anonymous client, or fails if the node requires an identity.
+    /// For an anonymous client, the call fails if the node requires an identity, and otherwise returns `None`.
     fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
         if names.is_none()
@@ -221,7 +228,8 @@ Status::invalid_argument(format!(
         Ok(names)
     }
 
-    /// Checks that a client has this role on the node. Without certificates and tokens, every client has all roles.
+    /// Checks that a client has this role on the node. On a node that uses neither certificates nor tokens, every client
+    /// has all roles.
     pub fn check_role(&self, extensions: &Extensions, needed: Role) -> Result<(), Status> {
         if let Some(group) = self.certified(extensions)? {
             return Err(Status::permission_denied(format!(
@@ -268,6 +276,7 @@ Status::invalid_argument(format!(
             .map(|(group, _)| group))
     }
 
+    /// As `certified`, and also returns the name by which the certificate selects the group.
     fn group_of_certificate(
         &self,
         extensions: &Extensions,
@@ -282,6 +291,7 @@ Status::invalid_argument(format!(
             first_name = first_name.or(name);
         }
         match groups.len() {
+            // `is_tenant` marks a certificate that must be restricted to one group.
             0 if names.is_tenant => Err(Status::permission_denied(
                 "the client's certificate is for one group, but none of its names is below a --group-domain of this node",
             )),
@@ -309,13 +319,14 @@ Status::invalid_argument(format!(
         );
         let enrolled_node = self.node().filter(|_| records.is_enrolled());
         if let Some(node) = enrolled_node {
-            // The node has a copy of the cluster's records. They take precedence over the names in the local replicas.
+            // On an enrolled node, the records take precedence over the names that the local replicas store.
             groups = names::named(&records.read(), &name, node, groups);
         }
         match groups[..] {
             [group] => Ok(group),
             [] if enrolled_node.is_some() => Err(BackendError::UnknownName(name)),
-            // No local state has this name. The name still resolves if its group's state was removed, but the group is still known.
+            // No local replica has this name now. The name still resolves to a group that had it when its local state was removed,
+            // provided that this node knows that the group still exists.
             [] => {
                 let formerly_named = self.backend.machine().group_once_named(&name);
                 let is_known_to_exist = |group: &GroupId| {

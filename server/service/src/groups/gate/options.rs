@@ -1,7 +1,9 @@
 //! Changes a group's options, and waits until a group supports a command format.
 //!
 //! A command format is a version of the encoding of log entries. A command may be proposed only after all members support its
-//! format, because an older member would halt at the entry.
+//! format, because a member of an older release could not decode the entry, and would halt.
+//!
+//! The methods belong to the `Gate`, through which every request reaches its group.
 
 use std::time::Duration;
 
@@ -50,7 +52,7 @@ impl<B: Backend> Gate<B> {
             .await?;
         // Options exist since command format 2.
         self.await_format(group, 2).await?;
-        // The group must stay in memory until the entry is applied. Otherwise the proposal returns no outcome.
+        // The pin keeps the group's key index in memory until the entry is applied. Otherwise the proposal returns no outcome.
         let _pin = self.load(group).await;
         let outcome = self
             .backend

@@ -1,6 +1,7 @@
 //! Decides whether a replica may serve a request while it is catching up, has no quorum, or is on an unhealthy node.
 //!
-//! These are methods of the [`Gate`], through which every request reaches its group. Its `barrier` waits until a read may run.
+//! These are methods of the [`Gate`], through which every request reaches its group. Its method `barrier` waits until the
+//! replica is up to date enough to serve a read. A replica is *current* once it has caught up with its leader after its start.
 
 use std::time::Duration;
 
@@ -28,8 +29,9 @@ pub(crate) struct ExportBarrier {
 
 impl<B: Backend> Gate<B> {
     /// Waits until the replica has caught up, so that its access rules are current.
-    /// `Need::Known` marks a request that any authenticated user may send, such as a status request. It does not wait if the
-    /// replica has no readable state, which `check_local` reports.
+    ///
+    /// `Need::Known` marks a request that any authenticated user may send, such as a status request. Such a request does not wait if
+    /// the replica has no readable state, in which case `check_local` fails.
     pub(super) async fn await_rules(&self, group: GroupId, need: &Need) -> Result<(), Status> {
         if *need == Need::Known && self.backend.check_local(group).is_err() {
             return Ok(());
@@ -38,7 +40,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Checks the caller's permission to list a group's members, and returns the group. This works even without a leader.
-    /// The members are not part of the group's data, and an operator needs them to begin a recovery.
+    /// The member list is not part of the group's data, and an operator needs that list to begin a quorum recovery.
     pub(crate) async fn admit_without_quorum<T: Sync>(
         &self,
         request: &Request<T>,
@@ -73,7 +75,7 @@ impl<B: Backend> Gate<B> {
         needs_leader(metadata) && !self.backend.has_leader(group)
     }
 
-    /// As [`Self::barrier`], but waits for one election only. Returns `None` if the replica still has no leader.
+    /// As [`Self::barrier`], but returns `None` if the replica has no leader after `ELECTION_WAIT`.
     pub(crate) async fn barrier_unless_leaderless(
         &self,
         group: GroupId,
@@ -94,8 +96,8 @@ impl<B: Backend> Gate<B> {
         let mut last_revision = None;
         loop {
             outage_signal.notified().await;
-            // `Stuck` means that the disk is slow. The outage timer restarts if the replica still applies entries, unless
-            // `check_useful` says that load balancers should prefer other nodes.
+            // A slow disk (`Stuck`) does not end the stream while the replica makes progress: each new revision restarts the outage
+            // timer. The exception is a node that load balancers should avoid, for which `check_useful` fails.
             let applied_revision = self.backend.machine().revision_now(group).or(last_revision);
             if std::mem::replace(&mut last_revision, applied_revision) != applied_revision
                 && self.backend.condition() == NodeCondition::Stuck

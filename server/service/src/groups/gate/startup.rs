@@ -1,7 +1,8 @@
-//! Delays client calls while a node that acts as an etcd member is starting.
+//! Delays client calls while a node that acts as an etcd member is starting. Such a node serves a single group.
 //!
-//! The gate is the entry point through which calls reach a group. It *opens* once the member has caught up with its group, and
-//! then stays open. As in etcd, an earlier call waits up to its own deadline, even if the group is not on the node yet.
+//! The `Gate` is the entry point through which calls reach a group. The startup is complete once the member has caught up with its
+//! group, and it then stays complete. As in etcd, a call that arrives earlier waits up to its own deadline, even if the group is not
+//! on the node yet.
 
 use std::time::Duration;
 
@@ -27,15 +28,17 @@ impl<B: Backend> Gate<B> {
         }
         let is_current = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_vote();
         if is_current {
-            self.startup_complete.set(()).ok(); // a waiting call may be setting it
+            self.startup_complete.set(()).ok(); // the error is harmless: a waiting call may be setting the cell too
         }
         !is_current
     }
 
     /// Whether a starting etcd member was added as a voter, and is still a learner.
     ///
-    /// Such a member must not serve yet. Otherwise: 1. a tool that replaces members one by one sees it serve, and assumes that it
-    /// votes, as it would in etcd; 2. the tool stops the next member; 3. the group has no quorum.
+    /// A new voter first catches up as a learner, and must not serve before its promotion. Without that rule:
+    /// 1. a tool that replaces members one by one sees the member serve, and assumes that it votes, as it would in etcd;
+    /// 2. the tool stops the next member;
+    /// 3. the group has no quorum.
     pub(crate) fn awaits_vote(&self) -> bool {
         // The node id of an added member encodes the role ("invitation") with which it was added.
         let is_unpromoted = |node: u32| {
@@ -60,6 +63,7 @@ impl<B: Backend> Gate<B> {
                 Ok(rules.has_blank_key())
             })
         });
+        // The result is a response header, and whether the key is blank.
         if let (_, true) = blank_key_query.await? {
             let change = Some(Change::Enable(AuthEnabling {
                 token_key: rand::random::<[u8; 32]>().to_vec(),
