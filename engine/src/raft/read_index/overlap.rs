@@ -1,6 +1,6 @@
 //! Decides whether the round trips of linearizable reads may overlap.
 //!
-//! Each such read needs a network round trip, which confirms the leader's commit index (Raft's ReadIndex).
+//! Each such read needs a network round trip, which confirms the leader's commit index (Raft's `ReadIndex`).
 //!
 //! A read cannot use a round trip that began before the read did. It can start its own, or wait for the current one to end and
 //! share the next with all other waiting reads. Waiting saves messages, but a read then takes up to two round-trip times. Reads

@@ -69,7 +69,7 @@ type PeerLane = (NodeId, Lane);
 pub(crate) enum CallFailure {
     /// The peer has not received the call.
     NotSent,
-    /// As `NotSent`, but the peer may only be slow: a dial or a ping is overdue.
+    /// The peer may only be slow: a dial or a ping is overdue. The call has not been sent, or is one that the caller may repeat.
     Overdue,
     /// The call was sent and has no response, so it may have taken effect.
     Lost,

@@ -46,7 +46,7 @@ pub enum Entry {
 
 /// Asks the node at a peer address for the group's members, before this node has an id. Returns that node's cluster id too.
 ///
-/// `guess` has the expected ids of the cluster and of this node. The outer error means that this node's credentials are
+/// `guess` has the expected ids of the cluster and of that peer. The outer error means that this node's credentials are
 /// unusable. The inner error says why the peer has returned no members.
 pub async fn ask_for_members(
     peers: &PeerIdentity,
