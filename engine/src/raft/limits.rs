@@ -48,7 +48,7 @@ pub struct Limits {
     /// The way in which a leader confirms its leadership before it serves a read.
     pub reads: ReadMode,
     /// The replica's rank in elections. Rank 0 campaigns first, and each further rank waits `election_ticks` longer.
-    /// No safety rule depends on it.
+    /// The delay ends if the earlier ranks elect no leader in that time. No safety rule depends on it.
     pub election_priority: u32,
     /// The behaviour of a leader that a configuration change removes or demotes.
     pub on_removal: OnRemoval,

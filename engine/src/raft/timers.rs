@@ -98,8 +98,23 @@ impl Group {
             if self.election.campaigns_first && self.hard_state.term == Term::ZERO {
                 1 + self.rng.random_range(0..2) // the preferred leader of a new group campaigns after one or two ticks
             } else {
-                self.rng.random_range(base..2 * base) + self.limits.election_priority * base
+                self.rng.random_range(base..2 * base) + self.priority_delay_ticks()
             };
+    }
+
+    /// Returns the ticks for which this replica waits longer than one of rank 0.
+    ///
+    /// The delay ends once the group has had no leader for this replica's longest timeout. The replicas before it have then
+    /// had their chance. Otherwise:
+    ///
+    /// 1. A voter of rank 0 lacks entries, and does not know that this replica has become a voter. It campaigns without pre-vote.
+    /// 2. This replica needs that voter's vote, and learns its term only from a refusal.
+    /// 3. The voter always raises its term again before this replica's next campaign, so no leader is ever elected.
+    fn priority_delay_ticks(&self) -> u32 {
+        let base = self.limits.election_ticks;
+        let delay = self.limits.election_priority * base;
+        let has_ended = self.leader.is_none() && self.election.leaderless_ticks >= 2 * base + delay;
+        if has_ended { 0 } else { delay }
     }
 
     /// Handles the transport's report that a peer's node is down.
@@ -142,8 +157,7 @@ impl Group {
         let earlier_candidates = candidates.iter().take_while(|&&id| id != self.node);
         // The candidates start a third of an election timeout apart, the first at the next tick.
         let step = (self.limits.election_ticks / 3).max(1);
-        1 + earlier_candidates.map(|_| step).sum::<u32>()
-            + self.limits.election_priority * self.limits.election_ticks
+        1 + earlier_candidates.map(|_| step).sum::<u32>() + self.priority_delay_ticks()
     }
 
     /// Whether the next `ticks` ticks would only advance counters, as on a follower with recent leader contact. The driver may then
