@@ -223,7 +223,7 @@ impl Group {
             join_rounds: BTreeMap::new(),
             pending_rejoin: None,
             // Any entry may be a configuration change, so the next change waits until the whole log is applied. That includes
-            // the empty entry of this term, without which an earlier leader's uncommitted change could still win.
+            // the empty entry of this term. Until that entry commits, an earlier leader's uncommitted change could still win.
             pending_conf_change: last.next(),
             survivors: None,
             transferee: None,
@@ -277,24 +277,24 @@ impl Group {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // A leader that has lost its vote counts as no leader here. It cannot get a barrier confirmed if the quorum for that would
-        // have to include the joining replica.
+        // A voter also issues barriers if its leader has lost its vote (is demoted). Such a leader may be unable to get a barrier
+        // confirmed, because the quorum for that may have to include the joining replica.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);
-        let has_removal_notice = self
+        let has_unchecked_removal_notice = self
             .lifecycle
             .removal_notices()
             .is_some_and(RemovalNotices::needs_log_scan);
         let may_lead_without_state = self.cannot_apply() && self.may_lead();
         let is_needed = is_leader
-            || has_removal_notice
+            || has_unchecked_removal_notice
             || may_lead_without_state
             || self.must_scan_before_acknowledging()
             || may_issue_barrier;
         // `unreadable` is the last entry that cannot be read from the disk. The scan reads only the unapplied entries.
-        let is_readable = self.log.unreadable() <= self.log.applied();
-        if !is_needed || !is_readable {
+        let can_scan = self.log.unreadable() <= self.log.applied();
+        if !is_needed || !can_scan {
             return;
         }
         if let Err(error) = self.log.scan_for_conf_changes(source) {
@@ -332,7 +332,7 @@ impl Group {
             return;
         }
         // After a quorum recovery, commits wait until the read lease of any former leader has ended.
-        let awaited_lease_end = self.awaits_lease_end();
+        let was_waiting_for_lease_end = self.awaits_lease_end();
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
@@ -352,7 +352,7 @@ impl Group {
                 self.send_heartbeats();
             }
         }
-        if awaited_lease_end {
+        if was_waiting_for_lease_end {
             self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
         }
         // The periodic work of the extensions.
@@ -390,14 +390,14 @@ impl Group {
     /// the replica, and created a new one that asks to join. Such a replica keeps responding, but acknowledges no entries.
     fn check_quorum_active(&mut self) -> bool {
         let next = self.pending_configuration();
-        let is_leaving = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
+        let is_losing_vote = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
         let node = self.node;
         let is_active = |id| {
             let peer = leader.peers.get(&id);
-            let peer = peer.filter(|peer| !(peer.has_declined_snapshot && is_leaving(id)));
+            let peer = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
             Some(id == node || peer.is_some_and(|peer| peer.recent_active))
         };
         let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
@@ -445,7 +445,7 @@ impl Group {
         };
         peer.on_response(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
-        if leader.reads.awaits(read_round) && self.configuration.votes(from) {
+        if leader.reads.counts_for_oldest_round(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);
         }
         leader.reads.on_heartbeat_response(from, read_round);

@@ -36,7 +36,7 @@ mod state;
 mod tests;
 
 pub(super) use self::state::Lifecycle;
-use self::state::Stop;
+use self::state::StopReason;
 use super::Group;
 use crate::description::Standing;
 use crate::raft::membership::{Member, Membership};
@@ -181,13 +181,22 @@ impl Group {
     /// All phases other than `Member` whose condition holds, in the order of their precedence.
     pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
         // `Standing` is the part of the phase that is stored on disk.
-        let (stop, standing) = (self.lifecycle.stop(), self.standing());
-        let rejoins = self.rejoins_as().is_some();
+        let (stop_reason, standing) = (self.lifecycle.stop_reason(), self.standing());
+        let is_rejoining = self.rejoins_as().is_some();
         let conditions = [
-            (Phase::Exporting, matches!(stop, Some(Stop::Exporting(_)))),
-            (Phase::Outcast, matches!(stop, Some(Stop::Outcast))),
+            (
+                Phase::Exporting,
+                matches!(stop_reason, Some(StopReason::Exporting(_))),
+            ),
+            (
+                Phase::Outcast,
+                matches!(stop_reason, Some(StopReason::Outcast)),
+            ),
             (Phase::Quarantined, standing == Standing::Lost),
-            (Phase::Rejoining, standing == Standing::Joining && rejoins),
+            (
+                Phase::Rejoining,
+                standing == Standing::Joining && is_rejoining,
+            ),
             (Phase::Joining, standing == Standing::Joining),
             (
                 Phase::Uncounted,
@@ -197,7 +206,7 @@ impl Group {
             (Phase::Refilling, self.log.has_pending_snapshot()),
             (Phase::InConflict, self.is_in_conflict()),
             (Phase::Unverified, self.needs_export()),
-            (Phase::AwaitingRole, rejoins),
+            (Phase::AwaitingRole, is_rejoining),
         ];
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
@@ -213,7 +222,8 @@ impl Group {
         }
     }
 
-    /// Whether the replica is joining or quarantined, and so accepts no entries.
+    /// Whether the replica accepts no entries, because it is `Joining`, `Rejoining` or `Quarantined`. A quarantined replica counts as
+    /// joining here, because it must leave its group and join again.
     pub fn is_joining(&self) -> bool {
         !self.lifecycle.is_member()
     }
@@ -226,9 +236,10 @@ impl Group {
     /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
     ///
     /// That is the case after the first message from a leader. A witness (a voter without data) may be counted earlier, because it
-    /// asks to join as soon as it has its barrier. If it were deleted then, the group might lack the quorum to confirm a new barrier.
+    /// asks to join as soon as it has its barrier. A deleted witness would need a new barrier, and the group might lack the quorum
+    /// to confirm one without it.
     pub(crate) fn may_count_as_member(&self) -> bool {
-        // Only a witness has a barrier to store.
+        // `barrier_to_store` is `Some` only for a witness that has its barrier.
         self.lifecycle.leader_reported_index().is_some()
             || (self.barrier_to_store().is_some() && !self.is_quarantined())
     }
@@ -252,20 +263,20 @@ impl Group {
     /// Enters [`Phase::Outcast`], unless the replica is exporting already.
     pub(crate) fn become_outcast(&mut self) {
         if self.membership_after_export().is_none() {
-            self.stop(Stop::Outcast);
+            self.stop(StopReason::Outcast);
         }
     }
 
     /// Enters [`Phase::Exporting`]. `membership` is stored as the last membership when the replica is deleted after the export.
     pub(crate) fn become_exporting(&mut self, membership: Membership) {
-        self.stop(Stop::Exporting(Box::new(membership)));
+        self.stop(StopReason::Exporting(Box::new(membership)));
     }
 
     /// The membership that an exporting replica records when it is deleted.
     pub(crate) fn membership_after_export(&self) -> Option<&Membership> {
-        match self.lifecycle.stop()? {
-            Stop::Exporting(membership) => Some(membership),
-            Stop::Outcast => None,
+        match self.lifecycle.stop_reason()? {
+            StopReason::Exporting(membership) => Some(membership),
+            StopReason::Outcast => None,
         }
     }
 
@@ -274,10 +285,10 @@ impl Group {
     /// 1. A write is acknowledged to its client.
     /// 2. The replicas that hold it crash before they store the commit index.
     /// 3. A quorum recovery excludes those replicas, and their exports lack the write.
-    fn stop(&mut self, stop: Stop) {
+    fn stop(&mut self, reason: StopReason) {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
-        self.lifecycle.set_stop(Some(stop));
+        self.lifecycle.set_stop_reason(Some(reason));
         // Two outcasts have each committed their whole log, so after a restart they may see a conflict with each other. A stopped
         // replica therefore forgets any conflict that it has recorded.
         self.history.conflict = None;
@@ -285,14 +296,14 @@ impl Group {
 
     /// Whether the replica is an outcast or exporting. It then ignores all messages.
     pub(super) fn is_stopped(&self) -> bool {
-        self.lifecycle.stop().is_some()
+        self.lifecycle.stop_reason().is_some()
     }
 
     /// Leaves [`Phase::Outcast`]. The caller must then run a quorum recovery. The replica cannot resume as an ordinary member, because
     /// `stop` has marked its whole log as committed.
     pub(crate) fn end_outcast(&mut self) {
         if self.phase() == Phase::Outcast {
-            self.lifecycle.set_stop(None);
+            self.lifecycle.set_stop_reason(None);
             self.lifecycle.clear_removal_notices();
         }
     }

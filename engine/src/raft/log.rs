@@ -90,9 +90,9 @@ pub struct RaftLog {
     /// For the next write: the index and term of an installed snapshot, which replaces all stored entries.
     restart_after: Option<(Index, Term)>,
     /// The index of an installed snapshot that the state machine has not restored yet.
-    snapshot: Option<Index>,
+    restoring_snapshot: Option<Index>,
     /// Whether the state machine has lost its data. Nothing can be applied until a snapshot replaces that data.
-    state_missing: bool,
+    is_state_lost: bool,
     /// Whether the state machine cannot apply the next entry. Applying resumes after a software upgrade, or with a snapshot.
     is_halted: bool,
     /// The last entry that is known to be unreadable, or zero. Only its bytes are lost. Its index and term are still known, so the
@@ -103,7 +103,8 @@ pub struct RaftLog {
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those in unscanned entries.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// The unscanned entries: those with `unscanned.0 < index <= unscanned.1`.
+    /// The progress of the scan, as (last scanned index, last index from before the restart). The unapplied entries after the first
+    /// index and up to the second are unscanned.
     unscanned: (Index, Index),
     /// The number of truncations and snapshot installations.
     rewrites: u64,
@@ -156,8 +157,8 @@ impl RaftLog {
             truncate_from: None,
             compact_to: None,
             restart_after: None,
-            snapshot: None,
-            state_missing: applied < compacted_index,
+            restoring_snapshot: None,
+            is_state_lost: applied < compacted_index,
             is_halted: false,
             unreadable: Index::ZERO,
             apply_rule,
@@ -168,9 +169,19 @@ impl RaftLog {
         }
     }
 
+    fn compacted_index(&self) -> Index {
+        let (index, _) = self.compacted;
+        index
+    }
+
+    fn compacted_term(&self) -> Term {
+        let (_, term) = self.compacted;
+        term
+    }
+
     /// Returns the first index that is not compacted.
     pub fn first(&self) -> Index {
-        self.compacted.0.next()
+        self.compacted_index().next()
     }
 
     /// Returns the last index, which may not be written yet.
@@ -182,7 +193,7 @@ impl RaftLog {
     pub fn last_term(&self) -> Term {
         self.terms
             .back()
-            .map_or(self.compacted.1, |&(_, term)| term)
+            .map_or(self.compacted_term(), |&(_, term)| term)
     }
 
     /// Returns the index up to which the log is on stable storage.
@@ -207,10 +218,10 @@ impl RaftLog {
 
     /// Returns the term of an entry. `None` means that the index is beyond the end, or before the last compacted entry.
     pub fn term(&self, index: Index) -> Option<Term> {
-        if index == self.compacted.0 {
-            return Some(self.compacted.1);
+        if index == self.compacted_index() {
+            return Some(self.compacted_term());
         }
-        if index < self.compacted.0 || index > self.last {
+        if index < self.compacted_index() || index > self.last {
             return None;
         }
         let run = self.terms.partition_point(|&(first, _)| first <= index);
@@ -224,7 +235,7 @@ impl RaftLog {
     /// term at a time (Raft §5.3).
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let mut at = index.min(self.last);
-        while at > self.compacted.0 && self.term(at).is_some_and(|own| own > term) {
+        while at > self.compacted_index() && self.term(at).is_some_and(|own| own > term) {
             let run = self.terms.partition_point(|&(first, _)| first <= at);
             let (first, _) = self.terms[run - 1];
             at = first.prev();
@@ -259,7 +270,9 @@ impl RaftLog {
     /// Appends a leader's blocks on a follower, after the consistency check has passed (Raft §5.3).
     ///
     /// Entries that are already present are skipped, and the log is truncated at the first conflict. Returns the first truncated
-    /// index. A conflict with a committed entry means that the sender violates Raft. It returns an error, and changes nothing.
+    /// index, or `None` if nothing was truncated.
+    ///
+    /// A conflict with a committed entry means that the sender violates Raft. The call then returns an error, and changes nothing.
     pub fn accept(&mut self, blocks: &[Block]) -> Result<Option<Index>, CommittedConflict> {
         self.seal();
         let Some(from) = blocks
@@ -328,7 +341,8 @@ impl RaftLog {
         if from <= self.unreadable {
             self.unreadable = Index::ZERO;
         }
-        self.unscanned.1 = self.unscanned.1.min(self.last);
+        let (_, scan_end) = &mut self.unscanned;
+        *scan_end = self.last.min(*scan_end);
         self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
     }
 
@@ -370,6 +384,7 @@ impl RaftLog {
     /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
     /// state machine has lost its data.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
+        // The first condition finds a committed, unscanned entry after `in_force`. The second finds a known change.
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
             || changes.any(|&(index, _)| in_force < index && index <= self.commit)
@@ -377,12 +392,17 @@ impl RaftLog {
 
     /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
     pub(crate) fn has_unscanned_entries(&self) -> bool {
-        self.applied.max(self.unscanned.0) < self.unscanned.1.min(self.last)
+        self.has_unscanned_after(self.applied)
     }
 
     /// Whether an uncommitted entry from before the restart still has to be scanned for a configuration change.
     pub(crate) fn has_unscanned_uncommitted(&self) -> bool {
-        self.commit.max(self.unscanned.0) < self.unscanned.1.min(self.last)
+        self.has_unscanned_after(self.commit)
+    }
+
+    fn has_unscanned_after(&self, index: Index) -> bool {
+        let (last_scanned, scan_end) = self.unscanned;
+        index.max(last_scanned) < scan_end.min(self.last)
     }
 
     /// Scans the entries from before the restart for configuration changes, as far as they can be read without waiting.
@@ -393,10 +413,11 @@ impl RaftLog {
         &mut self,
         source: &mut dyn Source,
     ) -> Result<(), LogError> {
-        let end = self.unscanned.1.min(self.last);
+        let (mut last_scanned, scan_end) = self.unscanned;
+        let end = scan_end.min(self.last);
         while self.has_unscanned_entries() {
-            let scanned = self.applied.max(self.compacted.0).max(self.unscanned.0);
-            let blocks = self.blocks(scanned.next(), end, SCAN_READ_BYTES, source)?;
+            let skipped = self.applied.max(self.compacted_index()).max(last_scanned);
+            let blocks = self.blocks(skipped.next(), end, SCAN_READ_BYTES, source)?;
             let Some(last) = blocks.last().map(Block::last) else {
                 break; // a read is in progress, and the caller calls again when it completes
             };
@@ -406,7 +427,8 @@ impl RaftLog {
                     .partition_point(|(known, _)| *known < index);
                 self.conf_changes.insert(at, (index, change));
             }
-            self.unscanned.0 = last;
+            last_scanned = last;
+            self.unscanned = (last_scanned, scan_end);
         }
         Ok(())
     }
@@ -449,8 +471,8 @@ impl RaftLog {
         self.truncate_from = None;
         self.compact_to = None;
         self.restart_after = Some(self.compacted);
-        self.snapshot = Some(index);
-        self.state_missing = false;
+        self.restoring_snapshot = Some(index);
+        self.is_state_lost = false;
         self.is_halted = false;
         self.unreadable = Index::ZERO;
         self.apply_batches.clear();
@@ -464,7 +486,7 @@ impl RaftLog {
             index <= self.applied,
             "compacted {index} before it is applied"
         ); // Raft §7
-        let Some(term) = self.term(index).filter(|_| index > self.compacted.0) else {
+        let Some(term) = self.term(index).filter(|_| index > self.compacted_index()) else {
             return false;
         };
         self.compacted = (index, term);
@@ -518,9 +540,9 @@ impl RaftLog {
         source: &mut dyn Source,
     ) -> Result<Vec<Block>, LogError> {
         self.seal();
-        let cached = self.cache.first().unwrap_or(self.last.next());
-        if first < cached {
-            return source.blocks(first, last.min(cached.prev()), max_bytes);
+        let first_cached = self.cache.first().unwrap_or(self.last.next());
+        if first < first_cached {
+            return source.blocks(first, last.min(first_cached.prev()), max_bytes);
         }
         Ok(self.cache.read(first, last, max_bytes))
     }

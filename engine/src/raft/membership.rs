@@ -73,7 +73,9 @@ pub struct Membership {
     /// left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
     /// The versions (formats) of the state machine's commands that the members support, and the version that the group uses.
-    /// This struct also carries two unrelated items, `founders` and `history_summary`. [`Membership::encode`] describes them.
+    ///
+    /// `Formats` also has two private fields that are unrelated to formats, `founders` and `history_summary`. They are kept there
+    /// because `Membership` cannot gain a field without breaking its released API. [`Membership::encode`] describes them.
     pub formats: Formats,
 }
 
@@ -364,7 +366,7 @@ impl SharedMemberships {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
         // `Membership`'s equality ignores `founders` (the digests of the initial members). The copy is used only if they match too.
-        if shared.formats.founders.0 == replica.membership.formats.founders.0 {
+        if shared.formats.founders.digests == replica.membership.formats.founders.digests {
             replica.membership = shared;
         }
         self.configurations.intern(&mut replica.configuration);

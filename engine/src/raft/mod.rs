@@ -158,8 +158,8 @@ pub struct Group {
     configuration: Arc<Configuration>,
     /// Whether the replica is a witness. The value stays when the replica is removed from the group.
     is_witness: bool,
-    /// The index of the last configuration change that the core has applied or rejected. It exceeds the commit index only when it
-    /// equals `membership.index`.
+    /// The index of the last configuration change that the core has processed. Unlike `membership.index`, it also advances for an
+    /// invalid change, which has no effect. It exceeds the commit index only when it equals `membership.index`.
     applied_conf_index: Index,
 
     // Time and I/O
@@ -255,7 +255,8 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // The replica applies nothing until it gets a snapshot. Only a `Lost` replica that still has a log keeps its state.
+            // A joining or quarantined replica applies nothing until it gets a snapshot. The exception is a replica that was stored as
+            // quarantined (`Standing::Lost`) and still has a log: it keeps its state machine's data.
             log.await_state();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
@@ -352,7 +353,7 @@ impl Group {
             Input::Unsent(node, prev) => self.on_unsent(node, prev),
             Input::SnapshotSent(node, outcome) => self.on_snapshot_sent(node, outcome),
             Input::SnapshotLost(index) => self.log.on_snapshot_lost(index),
-            Input::StateLost(from) => self.on_state_lost(from),
+            Input::StateLost(local_snapshot) => self.on_state_lost(local_snapshot),
             Input::Halt => self.on_halt(),
             Input::Unreadable(index) => self.on_unreadable(index),
             Input::PeerDown(node) => self.on_peer_down(node),
@@ -380,8 +381,8 @@ impl Group {
         };
     }
 
-    /// Returns the bytes queued for the state machine, and whether further committed entries wait that `limits.apply_bytes` would
-    /// admit to that queue.
+    /// Returns the bytes queued for the state machine, and whether more committed entries are ready and fit into
+    /// `limits.apply_bytes`.
     pub(crate) fn apply_backlog(&self) -> (usize, bool) {
         let has_more = self.log.has_committed(self.limits.apply_bytes);
         (self.log.applying_bytes(), has_more)
@@ -393,10 +394,10 @@ impl Group {
             .map_or_else(Effects::default, |effects| *effects)
     }
 
-    /// Uses `spare`, an emptied result of [`Self::take_effects_buffer`], as the buffer for new effects. This saves an allocation.
-    pub(crate) fn reuse_effects(&mut self, spare: &mut Option<Box<Effects>>) {
+    /// Uses `buffer`, an emptied result of [`Self::take_effects_buffer`], for new effects. This saves an allocation.
+    pub(crate) fn reuse_effects(&mut self, buffer: &mut Option<Box<Effects>>) {
         if self.effects.is_none() {
-            self.effects = spare.take();
+            self.effects = buffer.take();
         }
     }
 
@@ -501,9 +502,9 @@ impl Group {
     fn on_applied(&mut self, index: Index) {
         // After a restart, a leader commits nothing until each stored entry is applied or scanned for a configuration change.
         let had_unscanned_entries = self.log.has_unscanned_entries();
-        let lacked_state = self.log.has_pending_snapshot();
+        let was_waiting_for_snapshot = self.log.has_pending_snapshot();
         self.log.on_applied(index);
-        if lacked_state && !self.log.has_pending_snapshot() {
+        if was_waiting_for_snapshot && !self.log.has_pending_snapshot() {
             self.continue_join(); // a joining replica has restored its snapshot
         }
         if let Role::Leader(leader) = &mut self.role {
@@ -557,7 +558,8 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        // A transfer that the preferred leader has requested for itself (`preferred_transferee`) is not recorded.
+        // `transferred_away_in` keeps this replica from asking for the leadership back. It is not set for a transfer that the
+        // group's preferred leader has requested for itself (`preferred_transferee`).
         let has_transferred_leadership = leader.timeout_now_sent
             && leader.transferee.is_some()
             && leader.preferred_transferee.is_none();

@@ -6,7 +6,10 @@
 //! | `Replicate` | A window of pipelined appends (thesis §10.2.2) | `Probe` after a rejection, a lost connection or a full disk |
 //! | `Snapshot` | Only the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` if the log suffices again |
 //!
-//! A peer enters `Snapshot` when it needs compacted entries, or lacks the data of its state machine ("its state is missing").
+//! A peer enters `Snapshot` when it needs compacted entries, or lacks the data of its state machine.
+//!
+//! The word "state" has two meanings in the names here. The field `state` is the replication state in the table. In `state_missing`
+//! and `on_state_missing`, it is the data of the peer's state machine.
 
 use std::ops::RangeInclusive;
 
@@ -31,21 +34,20 @@ pub enum Wanted {
     /// No message.
     #[default]
     Nothing,
-    /// An append, if the peer lacks entries.
     /// An append, but only if the peer lacks entries.
     Entries,
     /// An append in any case, even without entries. An empty append carries the commit index, or probes the peer's log.
     Append,
 }
 
-/// The reachability of a peer.
+/// The reachability of a peer. A peer is *cut off* unless it is `Reachable`, and only its next response makes it `Reachable` again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reachability {
     /// No failure is known.
     Reachable,
-    /// A message was dropped or may be lost, and the peer has not responded since.
-    CutOff,
-    /// Like `CutOff`, but the peer's node has reconnected since.
+    /// A message to the peer was dropped or may be lost.
+    Disconnected,
+    /// The peer was `Disconnected`. Its node has connected again, but the peer has not responded yet.
     Reconnected,
 }
 
@@ -69,21 +71,21 @@ pub struct Progress {
     reachability: Reachability,
     /// The message that is scheduled for the peer.
     pub wanted: Wanted,
-    /// `Some(index)` if the peer has requested a snapshot that covers `index`. Its state is missing, although its log may be intact.
+    /// `Some(index)` if the peer has requested a snapshot that covers `index`. It lacks usable data, although its log may be intact.
     pub state_missing: Option<Index>,
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     is_disk_full: bool,
     /// Whether the peer has ignored a snapshot since it last accepted entries. It shows that by acknowledging index 0.
     pub(super) has_declined_snapshot: bool,
-    /// Whether a snapshot transfer has just ended. The transfer uses its own connection, so a snapshot request that the peer has sent
-    /// before the end of the transfer may still arrive.
+    /// Whether a snapshot transfer has just succeeded. The transfer uses its own connection, so a snapshot request that the peer has
+    /// sent during the transfer may still arrive. The next request is therefore ignored if it is that of a joining replica.
     expects_stale_request: bool,
     /// The backoff after failed snapshot transfers.
     pub snapshot_retry: Retry,
     /// The highest commit index that was sent to the peer.
     sent_commit: Index,
     /// The highest index whose commit a client of the peer waits for, after the peer has forwarded that client's proposal or read.
-    awaited_commit: Index,
+    client_awaited_commit: Index,
     /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
     /// The last index and the size of each append in flight.
@@ -156,7 +158,7 @@ impl Progress {
             expects_stale_request: false,
             snapshot_retry: Retry::default(),
             sent_commit: Index::ZERO,
-            awaited_commit: Index::ZERO,
+            client_awaited_commit: Index::ZERO,
             paused: false,
             inflight: SmallQueue::default(),
             inflight_bytes: 0,
@@ -213,7 +215,7 @@ impl Progress {
 
     /// Whether the peer is cut off, and its node has not reconnected since.
     pub(super) fn is_disconnected(&self) -> bool {
-        self.reachability == Reachability::CutOff
+        self.reachability == Reachability::Disconnected
     }
 
     pub(super) fn on_reconnected(&mut self) {
@@ -225,11 +227,11 @@ impl Progress {
         self.reachability == Reachability::Reachable && self.matched >= end
     }
 
-    /// Whether the peer has a usable state, and is at most `max_lag` entries behind `commit`. A learner needs this to be promoted.
+    /// Whether the peer needs no snapshot, and is at most `max_lag` entries behind `commit`. A learner needs this to be promoted.
     pub(crate) fn is_within_lag(&self, commit: Index, max_lag: u64) -> bool {
-        let has_state =
+        let has_data =
             self.state_missing.is_none() && !matches!(self.state, ProgressState::Snapshot(_));
-        has_state && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
+        has_data && self.matched > Index::ZERO && commit.0 <= self.matched.0 + max_lag
     }
 
     /// Returns the index after which this peer still needs the log. The log can be compacted up to that index without harm to the
@@ -292,19 +294,19 @@ impl Progress {
     }
 
     /// Records that a client of the peer waits for the commit of `index`.
-    pub(super) fn await_commit(&mut self, index: Index) {
-        self.awaited_commit = self.awaited_commit.max(index);
+    pub(super) fn record_waiting_client(&mut self, index: Index) {
+        self.client_awaited_commit = self.client_awaited_commit.max(index);
     }
 
-    /// Whether a client of the peer waits for an entry or a commit index.
+    /// Whether a client of the peer still waits, because the peer lacks the client's entry, or was not sent its commit index.
     pub(super) fn has_waiting_client(&self) -> bool {
-        self.awaited_commit > self.matched.min(self.sent_commit)
+        self.client_awaited_commit > self.matched.min(self.sent_commit)
     }
 
     /// Whether the peer should be sent a newer commit index at once. That is the case if one of its clients waits for it, or if the
     /// last commit index sent to it is below `urgent_commit`. All peers must learn of commits up to that index without delay.
-    pub(super) fn awaits_commit(&self, urgent_commit: Index) -> bool {
-        self.sent_commit < self.awaited_commit.max(urgent_commit)
+    pub(super) fn needs_commit_at_once(&self, urgent_commit: Index) -> bool {
+        self.sent_commit < self.client_awaited_commit.max(urgent_commit)
     }
 
     /// Whether sending `commit` would let the peer commit more of the entries that it was sent.
@@ -388,7 +390,7 @@ impl Progress {
 
     /// Returns to probing, because the appends in flight may be lost.
     pub fn on_unreachable(&mut self) {
-        self.reachability = Reachability::CutOff;
+        self.reachability = Reachability::Disconnected;
         if self.state == ProgressState::Replicate {
             self.become_probe();
         }
@@ -411,7 +413,7 @@ impl Progress {
             self.lower_sent_commit();
         }
         self.paused = true;
-        self.reachability = Reachability::CutOff;
+        self.reachability = Reachability::Disconnected;
     }
 
     /// Handles the peer's request for a snapshot that covers index `from`. The request is ignored during a transfer, and the peer
@@ -421,13 +423,13 @@ impl Progress {
     /// acknowledged some.
     pub fn on_state_missing(&mut self, from: Index) {
         if std::mem::take(&mut self.expects_stale_request) && from == Index::ZERO {
-            return; // a joiner that does lack the state asks again at the next heartbeat
+            return; // if the request was not stale, the joining replica repeats it at the next heartbeat
         }
         if !matches!(self.state, ProgressState::Snapshot(_)) {
             self.state_missing = Some(from);
             if from == Index::ZERO {
                 self.matched = Index::ZERO;
-                self.paused = false; // this is a joiner's response to the probe
+                self.paused = false; // a joining replica responds to a probe with this request
             }
             self.schedule(Wanted::Append);
         }
@@ -448,7 +450,8 @@ impl Progress {
         }
         match outcome {
             SnapshotOutcome::Sent => self.expects_stale_request = true,
-            SnapshotOutcome::Failed => self.state = ProgressState::Probe, // probing restarts at the match index
+            // Leaving `Snapshot` first makes `become_probe` continue after the match index, and not after the snapshot.
+            SnapshotOutcome::Failed => self.state = ProgressState::Probe,
         }
         self.become_probe();
         self.paused = true;

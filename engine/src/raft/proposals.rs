@@ -177,7 +177,7 @@ impl Group {
     ) {
         if let Ok(first) = outcome {
             // A client of that peer waits for these entries, so the leader sends it the commit index as soon as they commit.
-            self.await_commit(to, Index(first.0 + u64::from(count)).prev());
+            self.record_waiting_client(to, Index(first.0 + u64::from(count)).prev());
         }
         self.send(
             to,

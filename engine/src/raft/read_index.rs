@@ -80,7 +80,7 @@ pub struct Reader {
 /// A leader's heartbeat rounds, and the reads that wait for them.
 #[derive(Debug, Default)]
 pub struct ReadRounds {
-    /// The last round sent.
+    /// The number of the last round that was sent.
     sent: u64,
     /// The value of `sent` when the group was last active. An idle group may *quiesce* (pause its heartbeats) once its peers have
     /// echoed a later round.
@@ -93,7 +93,7 @@ pub struct ReadRounds {
     open: SmallQueue<OpenRound>,
     /// Decides whether a round may start while others are open.
     overlap: Overlap,
-    /// The reads that have no round yet.
+    /// The *queued* reads, which have no round yet.
     waiting: Vec<Reader>,
 }
 
@@ -136,7 +136,7 @@ impl ReadRounds {
         !self.has_open_round() && self.start_at(commit, Moment::UNKNOWN)
     }
 
-    /// Like [`Self::start`], but on a slow link the new round may overlap open ones.
+    /// Like [`Self::start`], but on a slow link the new round may overlap open ones. `started_at` serves to measure the round trip.
     fn start_at(&mut self, commit: Index, started_at: Moment) -> bool {
         if self.waiting.is_empty() || !self.overlap.admits(self.open.len()) {
             return false;
@@ -164,7 +164,7 @@ impl ReadRounds {
     }
 
     /// Whether an echo of `round` counts for the oldest open round.
-    pub(super) fn awaits(&self, round: u64) -> bool {
+    pub(super) fn counts_for_oldest_round(&self, round: u64) -> bool {
         self.open.front().is_some_and(|open| open.round <= round)
     }
 
@@ -182,10 +182,12 @@ impl ReadRounds {
         self.last_round_before_activity = self.sent;
     }
 
-    /// Whether the group may quiesce as far as this peer is concerned. No round may be open, and the peer must have echoed a round
-    /// that was sent after the latest activity. If none was sent since then, an echo of the last round is enough.
+    /// Whether the group may quiesce as far as this peer is concerned. Both of these conditions must hold:
     ///
-    /// The echo need not be of the newest round. Such an echo would never arrive in time if a round trip exceeds the heartbeat interval.
+    /// - No round is open.
+    /// - The peer has echoed a round that was sent after the latest activity. If no such round exists yet, the last round is enough.
+    ///
+    /// Requiring the newest round would prevent quiescence whenever a round trip exceeds the heartbeat interval.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
         let needed = self.sent.min(self.last_round_before_activity + 1);
         !self.has_open_round() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
@@ -262,8 +264,8 @@ impl Group {
     /// Whether this replica and `other` form a quorum.
     fn forms_quorum_with(&self, other: NodeId) -> bool {
         // Each of the two gets index 1, and all others 0. The quorum's index is then 1 exactly if the two are a quorum.
-        let is_in_pair = |id| Index(u64::from(id == self.node || id == other));
-        joint_index(self.configuration.halves(), is_in_pair) == Some(Index(1))
+        let one_if_in_pair = |id| Index(u64::from(id == self.node || id == other));
+        joint_index(self.configuration.halves(), one_if_in_pair) == Some(Index(1))
     }
 
     /// Confirms a read at once under a lease, or else queues it for a round.
@@ -287,6 +289,7 @@ impl Group {
             return false; // a leadership transfer overrides the followers' promises not to vote
         }
         let confirmed = self.confirmed_round();
+        // Each item of `sent_at` is (round, send time). The lease starts at the send time of the confirmed round.
         let sent_at = leader.reads.sent_at.iter().find(|sent| sent.0 == confirmed);
         let lease_ticks = self.limits.election_ticks.saturating_sub(drift_ticks);
         self.driver.now != Moment::UNKNOWN
@@ -341,7 +344,7 @@ impl Group {
             let index = index.ok();
             if let Some(index) = index {
                 // The peer's client waits until the peer knows that `index` is committed, so the leader tells it without delay.
-                self.await_commit(from, index);
+                self.record_waiting_client(from, index);
             }
             self.send(from, Rpc::ReadIndexResponse { request, index });
         }

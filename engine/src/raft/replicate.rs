@@ -68,18 +68,18 @@ impl Group {
                     self.on_match_advanced(from);
                 }
             }
-            // The peer has lost its state machine data, and asks for a snapshot that covers `from`, which is an index here. The
-            // request is ignored while that index is uncommitted: no snapshot covers it yet, and its commit may need this peer, so
-            // appends must continue. The peer asks again at each heartbeat.
-            AppendResponse::StateMissing { from } if from > self.log.commit() => {}
-            AppendResponse::StateMissing { from } => peer.on_state_missing(from),
+            // The peer has lost its state machine data, and asks for a snapshot that covers `index`. The request is ignored while that
+            // index is uncommitted: no snapshot covers it yet, and its commit may need this peer, so appends must continue. The peer
+            // asks again at each heartbeat.
+            AppendResponse::StateMissing { from: index } if index > self.log.commit() => {}
+            AppendResponse::StateMissing { from: index } => peer.on_state_missing(index),
         }
     }
 
     /// Handles a higher match index of peer `from`. It may commit entries, make room in the peer's window of unacknowledged appends,
     /// or let a leadership transfer proceed.
     fn on_match_advanced(&mut self, from: NodeId) {
-        let has_committed = self.maybe_commit();
+        let has_commit_advanced = self.maybe_commit();
         let urgent = self.urgent_commit();
         let (last, commit) = (self.log.last(), self.log.commit());
         let Role::Leader(leader) = &mut self.role else {
@@ -90,7 +90,8 @@ impl Group {
         };
         // If the commit index has advanced, `maybe_commit` has scheduled the appends that announce it. Otherwise this peer may still
         // wait for an earlier commit index.
-        if !has_committed && peer.can_bump_commit(commit) && peer.awaits_commit(urgent) {
+        if !has_commit_advanced && peer.can_bump_commit(commit) && peer.needs_commit_at_once(urgent)
+        {
             peer.schedule(Wanted::Append);
         }
         peer.schedule(Wanted::Entries);
@@ -100,10 +101,10 @@ impl Group {
             return;
         };
         // The leader remembers which voter is ahead of all others. Messages to a slower one may be delayed and batched.
-        let is_not_faster = |(&id, other): (&NodeId, &Progress)| {
-            id == from || other.matched < peer.matched || !self.configuration.votes(id)
+        let is_other_voter_as_far = |(&id, other): (&NodeId, &Progress)| {
+            id != from && other.matched >= peer.matched && self.configuration.votes(id)
         };
-        if self.configuration.votes(from) && leader.peers.iter().all(is_not_faster) {
+        if self.configuration.votes(from) && !leader.peers.iter().any(is_other_voter_as_far) {
             leader.fastest_voter = Some(from);
         }
         if leader.transferee == Some(from) && peer.matched == last {
@@ -134,9 +135,9 @@ impl Group {
         // `recovery_limit` is set while the survivors are not a quorum yet. It is the last index that they may commit alone.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
-        let (replicated, commit_limit) = if let Some(last) = recovery_limit {
+        let (replicated, commit_limit) = if let Some(limit) = recovery_limit {
             let peers = leader.peers.values().map(|peer| peer.matched);
-            (peers.fold(last.min(durable), Index::min), last) // a quorum recovery needs all survivors
+            (peers.fold(limit.min(durable), Index::min), limit) // a quorum recovery needs all survivors
         } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
             (index, self.pending_change_commit_limit(&matched))
         } else {
@@ -152,7 +153,7 @@ impl Group {
         let urgent = self.urgent_commit();
         if let Role::Leader(leader) = &mut self.role {
             for (_, peer) in &mut leader.peers {
-                if peer.awaits_commit(urgent) {
+                if peer.needs_commit_at_once(urgent) {
                     peer.schedule(Wanted::Append);
                 }
             }
@@ -161,8 +162,9 @@ impl Group {
         true
     }
 
-    /// Returns the index up to which all peers must learn of a commit at once. A later commit is sent at once only to a peer whose
-    /// client waits for it. With [`CommitNotice::OnDemand`], only configuration changes are urgent. Otherwise every commit is.
+    /// Returns the highest *urgent* index, whose commit all peers must learn at once. A later commit is sent at once only to a peer
+    /// whose client waits for it. With [`CommitNotice::OnDemand`], the urgent indexes end at the last configuration change. With the
+    /// other setting, every index is urgent.
     fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -171,11 +173,11 @@ impl Group {
     }
 
     /// Records that a client of peer `node` waits for `index`, so that the peer learns of its commit without delay.
-    pub(super) fn await_commit(&mut self, node: NodeId, index: Index) {
+    pub(super) fn record_waiting_client(&mut self, node: NodeId, index: Index) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
         {
-            peer.await_commit(index);
+            peer.record_waiting_client(index);
             if self.limits.commit_notice == CommitNotice::OnDemand
                 && peer.can_bump_commit(index.min(self.log.commit()))
             {
@@ -219,7 +221,7 @@ impl Group {
             .map(|half| blocking_index(half, |id| next.votes(id), matched))
             .max()
             .unwrap_or_default();
-        // The rule of Figure 8 applies to the remaining voters too. Otherwise:
+        // The remaining voters must hold an entry of the current term, as in Raft's Figure 8. Otherwise:
         // 1. An entry of this term reaches a quorum only with the removed voter.
         // 2. An older entry that follows the change is committed.
         // 3. The removed voter helps to elect a log with a later term, which has the change but not that entry.
@@ -324,7 +326,8 @@ impl Group {
         let configurations = next.iter().map(|(_, next)| next);
         let configurations = configurations.chain([&*self.configuration]);
         let without_own_vote = configurations.filter(|voters| !voters.votes(self.node));
-        // This is `None` in the usual case, in which the leader votes in both configurations.
+        // The highest index that a possible next leader holds, in each configuration in which this leader has no vote. It is `None`
+        // in the usual case, in which the leader votes in both the current and the pending configuration.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
         let on_timely_data_voters = || {
             let [older_last_index, _] = leader.recent_last_indexes;
@@ -385,8 +388,8 @@ impl Group {
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         let commit = self.log.commit();
-        let last = blocks.last().map(Block::last);
-        peer.on_sent(last, bytes, commit, self.limits.window);
+        let last_sent = blocks.last().map(Block::last);
+        peer.on_sent(last_sent, bytes, commit, self.limits.window);
         self.send(
             to,
             Rpc::AppendEntries {

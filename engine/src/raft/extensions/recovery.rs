@@ -120,9 +120,9 @@ impl Group {
         if !survivors.contains(&self.node) {
             return Err(RecoveryRefusal::NotASurvivor);
         }
-        // Survivors that can elect a leader need no recovery, and their leader could overwrite the entries that a recovery commits.
-        // The other survivors may be electing one right now, without this node's knowledge. They can also be a quorum because a
-        // crash has interrupted an earlier recovery just before its end.
+        // A recovery is refused if the other survivors can elect a leader without this node. Such a leader could overwrite the entries
+        // that the recovery commits, and its election may be running without this node's knowledge. One way to reach this state is
+        // a crash just before the end of an earlier recovery.
         //
         // `halves` are the two voter sets of a joint configuration. A recovery is also refused if all voters are survivors.
         let halves = self.configuration.halves();
@@ -185,11 +185,11 @@ impl Group {
     ///
     /// The term advances only after the pre-vote. Otherwise:
     ///
-    /// 1. A recovery fails, and its replica keeps the high term.
-    /// 2. A second recovery excludes that replica.
-    /// 3. The replica returns, and other excluded members elect it.
-    /// 4. Two groups now exist. The one with more recoveries would take precedence, but both terms show one (`recovery_count`), so
-    ///    both groups stop serving.
+    /// 1. A recovery on replica A fails, and A keeps the high term.
+    /// 2. A second recovery, on replica B, excludes A.
+    /// 3. A returns, and other excluded members elect it. Two groups now exist.
+    /// 4. The group whose term shows more recoveries (`recovery_count`) normally takes precedence. Here both terms show one recovery,
+    ///    so both groups stop serving.
     pub(in crate::raft) fn intercept_in_recovery_pre_vote(
         &mut self,
         from: NodeId,
@@ -330,7 +330,8 @@ impl Group {
             leader.survivors = Some(survivors);
         }
         // A new leader sends its peers a *term mark*, a random number by which they detect diverged logs (`history.rs`). The lost
-        // members must not receive it, because they would take the recovery for such a divergence. They have just left `peers`.
+        // members must not receive it, because they would take the recovery for such a divergence. The mark is therefore created
+        // only after they are removed from `peers`.
         self.create_term_mark();
     }
 

@@ -58,11 +58,11 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Discards the entries that this replica has received as a witness, a member that votes but stores no data. `added_at` is the
-    /// index of the change that has made it a member with data.
+    /// Discards the entries that this replica has received while it was a witness, a member that votes but stores no data.
+    /// `added_at` is the index of the change that has added it again, as a member with data.
     ///
-    /// Those entries have no payloads, so no state can be built from them. After a restart, the resulting gap in the log also shows
-    /// that the state is missing.
+    /// Those entries have no payloads, so no state can be built from them. After a restart, the log then starts beyond the applied
+    /// index, which shows that the state is lost.
     pub(crate) fn discard_witness_entries(&mut self, added_at: Index) {
         // `applying` is the last entry that was queued for the state machine. A witness only skips the queued entries, so they can
         // count as applied at once.
@@ -108,7 +108,7 @@ impl Group {
         self.on_unreadable(index);
     }
 
-    /// Whether this replica cannot apply committed entries, because it has halted or awaits a snapshot.
+    /// Whether this replica cannot apply committed entries, because it has halted, needs a snapshot, or is restoring one.
     pub(in crate::raft) fn cannot_apply(&self) -> bool {
         self.log.is_halted() || self.log.has_pending_snapshot()
     }
@@ -124,34 +124,35 @@ impl Group {
     pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
         let mut unapplied = self.logged_configurations();
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
-        let lacks_data = self.lacks_state() || will_be_witness;
+        let lacks_state = self.is_witness_or_needs_snapshot() || will_be_witness;
         let is_only_data_voter = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
-        if !lacks_data || is_only_data_voter(&self.configuration) {
+        if !lacks_state || is_only_data_voter(&self.configuration) {
             return false;
         }
-        let is_pending = |index: Index| self.log.commit() < index && index <= last;
-        if self.lacks_state() && self.log.has_unscanned_entries() {
+        let is_uncommitted_up_to_last = |index: Index| self.log.commit() < index && index <= last;
+        if self.is_witness_or_needs_snapshot() && self.log.has_unscanned_entries() {
             // After a restart, the stored entries are scanned for configuration changes. Until that scan ends, some changes may be
             // unknown, and so is the configuration that a later change leads to. Every uncommitted change then counts as unsafe.
             let mut known_changes = self.log.unapplied_conf_changes();
             return self.must_scan_before_acknowledging()
-                || known_changes.any(|(index, _)| is_pending(*index));
+                || known_changes.any(|(index, _)| is_uncommitted_up_to_last(*index));
         }
         (self.logged_configurations())
-            .any(|(index, next)| is_pending(index) && is_only_data_voter(&next))
+            .any(|(index, next)| is_uncommitted_up_to_last(index) && is_only_data_voter(&next))
     }
 
     /// Whether the replica lacks the state, and has not yet scanned the uncommitted entries from before its restart. One of them may
     /// remove the last voter with the state.
     pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
-        let is_readable = self.log.unreadable() <= self.log.applied();
-        self.lacks_state() && is_readable && self.log.has_unscanned_uncommitted()
+        let can_scan = self.log.unreadable() <= self.log.applied(); // The scan reads all unapplied entries.
+        self.is_witness_or_needs_snapshot() && can_scan && self.log.has_unscanned_uncommitted()
     }
 
-    fn lacks_state(&self) -> bool {
+    /// Whether this replica lacks a usable state now.
+    fn is_witness_or_needs_snapshot(&self) -> bool {
         self.is_witness || self.log.is_state_missing()
     }
 
@@ -163,7 +164,7 @@ impl Group {
             && self.log.applying() >= self.log.unreadable()
     }
 
-    /// Returns the committed configuration changes that the Raft core has not applied yet.
+    /// Returns the committed configuration changes that have not taken effect in the Raft core yet.
     ///
     /// After a restart, the result is empty until the log has been scanned for such changes.
     pub fn waiting_conf_changes(&self) -> Vec<(Index, ConfChange)> {
@@ -199,22 +200,24 @@ impl Group {
         // with equal logs are tried in turn.
         let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
+        // The result is the follower's id with its match index.
         let best_transferee = self.best_transferee(rotation, |peer| {
             peer.is_heard_since(since) && peer.state_missing.is_none()
         });
-        let has_readable_log = self.log.applying() >= self.log.unreadable();
-        // A peer ignores the transfer if it has halted, or has applied a change after which it is no longer a voter. Only an election
-        // helps then.
-        let has_been_ignored = |matched| leader.timeout_now_sent && matched == self.log.last();
+        // Entries that are queued for the state machine were read already, so only the later ones matter.
+        let can_read_unqueued = self.log.applying() >= self.log.unreadable();
+        // A transfer counts as ignored if `TimeoutNow` was sent, the peer has the whole log, and this replica still leads. A peer
+        // ignores it after halting, or after applying a change that takes its vote away. Only an election helps then.
+        let has_ignored_transfer = |matched| leader.timeout_now_sent && matched == self.log.last();
         match best_transferee {
-            Some((_, matched)) if !has_readable_log && has_been_ignored(matched) => {
+            Some((_, matched)) if !can_read_unqueued && has_ignored_transfer(matched) => {
                 self.become_follower(self.hard_state.term, None);
             }
             // The transferee must already have the unreadable entries, because this leader cannot send them.
-            Some((best_transferee, matched)) if matched >= self.log.unreadable() => {
-                self.on_transfer(best_transferee);
+            Some((transferee, matched)) if matched >= self.log.unreadable() => {
+                self.on_transfer(transferee);
             }
-            _ if !has_readable_log => self.become_follower(self.hard_state.term, None),
+            _ if !can_read_unqueued => self.become_follower(self.hard_state.term, None),
             _ => {} // The replica keeps leading, and tries again later.
         }
     }

@@ -3,7 +3,8 @@
 //! A removed replica may never get the entry that removes it, because the leader stops replicating to it. A replica therefore sends
 //! [`Rpc::MembershipRequest`] to its peers when it has no leader, or is not in its own configuration. A peer that has applied a
 //! configuration without the replica responds with [`Rpc::RemovalNotice`]. A notice holds a **report**: the sender's membership, its
-//! applied index, and a summary of its log. Some other messages hold a report too, and can serve as a notice.
+//! applied index, and a summary of its log. Commit notices and history responses hold a report too, and count as a removal
+//! notice if its membership lacks the replica.
 //!
 //! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
 //!
@@ -43,10 +44,13 @@
 //!
 //! # Joining replicas
 //!
-//! A new replica is not in the configuration either, but must not conclude that it was removed. Two conditions describe it:
+//! A new replica is not in the configuration either, but must not conclude that it was removed. Two conditions describe it. They
+//! are independent, although a new replica starts with both:
 //!
-//! - `is_joining`: the replica accepts no entries, because it has not installed its first snapshot yet, or is quarantined.
-//! - `is_join_pending`: the node has asked for a role in the group, and does not have that role yet.
+//! - `is_joining` describes the replica's data. The replica accepts no entries, because it has not installed its first snapshot yet.
+//!   This condition also holds for a quarantined replica.
+//! - `is_join_pending` describes the node's request. The node has asked for a role in the group, and does not have that role yet. This
+//!   condition also holds for a learner that waits for its promotion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,7 +93,7 @@ impl RemovalNotices {
         self.needs_log_scan
     }
 
-    /// Whether any peer has reported a configuration without this replica.
+    /// Whether any removal notice was accepted.
     pub(in crate::raft) fn has_reports(&self) -> bool {
         !self.senders.is_empty()
     }
@@ -98,7 +102,7 @@ impl RemovalNotices {
         &self.newest
     }
 
-    /// Whether a quorum of the newest reported configuration has reported it.
+    /// Whether the senders of the notices are a quorum of the `newest` membership.
     pub(in crate::raft) fn has_quorum(&self) -> bool {
         self.has_quorum_of(|_| true)
     }
@@ -216,10 +220,10 @@ impl Group {
         }
         // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
         // log has been scanned.
-        let is_readable = self.log.unreadable() <= self.log.applied();
-        let needs_log_scan = is_readable && self.log.has_unscanned_entries();
+        let can_scan = self.log.unreadable() <= self.log.applied();
+        let needs_log_scan = can_scan && self.log.has_unscanned_entries();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
-        let last_change = if is_readable {
+        let last_change = if can_scan {
             self.log.last_conf_change()
         } else {
             self.log.last() // Any unreadable entry may be a change.
@@ -257,21 +261,21 @@ impl Group {
         let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
         let lacks_this_replica =
             is_valid && (is_other_incarnation || !configuration.contains(self.node));
-        // This is a new, empty replica that has asked to join, and the group still lists an earlier incarnation of its node. The
-        // report concerns that earlier incarnation, so the next two exceptions do not apply.
+        // A new, empty replica can find an earlier incarnation of its node in the report. The report then concerns that earlier
+        // incarnation, and counts even if the replica waits to be added or the sender is behind.
         let replaces_old_incarnation =
             is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
         // A replica that waits to be added expects to be missing from the membership.
-        let is_joining_again =
+        let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !replaces_old_incarnation;
-        // The sender may not have applied this replica's addition yet.
+        // The sender has applied less than a leader has reported, so it may not know of this replica's addition yet.
         let sender_is_behind = self.is_joining()
             && !replaces_old_incarnation
             && Some(applied) < self.lifecycle.leader_reported_index();
-        // The last check is for a quarantined replica, which may have forgotten an earlier removal and rejoin.
+        // `notice_may_predate_rejoin` concerns a quarantined replica, which may have forgotten that it was removed and added again.
         if is_outdated
             || sender_is_behind
-            || is_joining_again
+            || awaits_addition
             || self.notice_may_predate_rejoin(applied)
         {
             return false;
@@ -340,8 +344,8 @@ impl Group {
 
 // Commit notices, for voters that lack the commit index.
 impl Group {
-    /// Sends a commit notice to a candidate whose vote request was refused. It does so only if the candidate has missed a change, and
-    /// this replica is not a voter any more. `candidate_configuration` is the index of the candidate's configuration.
+    /// Sends a commit notice to a candidate whose vote request was refused, if the candidate has missed a change and this replica is
+    /// no longer a voter. `candidate_configuration` is the index of the candidate's configuration.
     pub(in crate::raft) fn send_commit_notice(
         &mut self,
         to: NodeId,
@@ -364,8 +368,12 @@ impl Group {
         let (index, term) = summary.commit;
         let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
         let may_adopt = !self.is_joining() && !self.is_recovery_candidate();
-        let is_trusted = self.configuration.votes(from) && !summary.leads;
-        if !(is_needed && may_adopt && is_trusted && self.log.term(index) == Some(term)) {
+        let is_from_non_leading_voter = self.configuration.votes(from) && !summary.leads;
+        if !(is_needed
+            && may_adopt
+            && is_from_non_leading_voter
+            && self.log.term(index) == Some(term))
+        {
             return;
         }
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {

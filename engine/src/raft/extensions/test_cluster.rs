@@ -107,8 +107,9 @@ impl Disk {
             });
         }
         for block in &write.blocks {
-            match stored.terms.last_mut().filter(|run| run.2 == block.term()) {
-                Some(run) => run.1 = block.last(),
+            let last_run = stored.terms.last_mut();
+            match last_run.filter(|(_, _, term)| *term == block.term()) {
+                Some((_, last, _)) => *last = block.last(),
                 None => stored
                     .terms
                     .push((block.first(), block.last(), block.term())),
@@ -118,8 +119,8 @@ impl Disk {
 
     /// Returns only the entry at `first`. It is a no-op with the stored term, because the disk keeps no payloads.
     pub fn read(&self, first: Index) -> Vec<Block> {
-        let run = self.stored.terms.iter().find(|run| first <= run.1);
-        let term = run.expect("the entry is stored").2;
+        let run = self.stored.terms.iter().find(|(_, last, _)| first <= *last);
+        let &(_, _, term) = run.expect("the entry is stored");
         vec![Block::encode(
             first,
             term,
@@ -172,7 +173,16 @@ impl Cluster {
         let description = Description::member(disk.membership.clone(), id(node));
         let (stored, limits) = (&disk.stored, self.limits);
         let (applied, seed) = (stored.hard_state.commit, node.into());
-        let replica = Group::restore(own, stored, description, applied, limits, false, seed);
+        let first_candidate = false;
+        let replica = Group::restore(
+            own,
+            stored,
+            description,
+            applied,
+            limits,
+            first_candidate,
+            seed,
+        );
         self.nodes.insert(id(node), (replica, disk));
     }
 
@@ -187,7 +197,8 @@ impl Cluster {
     }
 
     pub fn replica(&mut self, node: u32) -> &mut Group {
-        &mut self.nodes.get_mut(&id(node)).expect("it runs").0
+        let (replica, _) = self.nodes.get_mut(&id(node)).expect("it runs");
+        replica
     }
 
     /// Ticks only this node, until it is the leader. Only the messages that `should_deliver` accepts arrive.
@@ -211,7 +222,8 @@ impl Cluster {
                 disk.stored.hard_state.commit = commit;
                 self.start(node, disk);
             }
-            self.elect(1 + round % 2 * 2, |_| true);
+            let winner = if round.is_multiple_of(2) { 1 } else { 3 };
+            self.elect(winner, |_| true);
             self.pass(15);
         }
     }
@@ -245,8 +257,8 @@ impl Cluster {
                 // Each node's incarnation is its id.
                 envelope.incarnation = envelope.from.get().into();
                 // A history request is encoded as a vote request in term 0.
-                let is_vote = matches!(envelope.message, Message::RequestVote(_));
-                self.questions += usize::from(is_vote && envelope.term == Term::ZERO);
+                let is_vote_request = matches!(envelope.message, Message::RequestVote(_));
+                self.questions += usize::from(is_vote_request && envelope.term == Term::ZERO);
                 if let Some((replica, _)) = self.nodes.get_mut(&envelope.to) {
                     replica.step(Input::Message(envelope));
                 }

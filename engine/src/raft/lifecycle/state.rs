@@ -19,13 +19,15 @@ use crate::raft::extensions::removal::RemovalNotices;
 use crate::raft::membership::{Member, Membership};
 use crate::types::{Index, NodeId};
 
-/// The lifecycle state of one replica. Most replicas are members without a pending change, and allocate nothing here.
+/// The lifecycle state of one replica. Most replicas are members that neither join nor leave, and allocate no `details`.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Lifecycle(Option<Box<PendingChange>>);
+pub(in crate::raft) struct Lifecycle {
+    details: Option<Box<Details>>,
+}
 
-/// The state of a pending change to the replica's own membership.
+/// The state that a replica needs only while it joins or leaves its group.
 #[derive(Debug, Default)]
-struct PendingChange {
+struct Details {
     /// Set while the replica is joining or quarantined.
     awaiting: Option<AwaitingMembership>,
     /// This node's pending request to join or leave the group.
@@ -35,7 +37,7 @@ struct PendingChange {
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     rejoins_as: Option<Member>,
     /// Set once the replica has stopped for an export.
-    stop: Option<Stop>,
+    stop_reason: Option<StopReason>,
     /// Further nodes to which this replica sends its requests, because the stored membership can be outdated. They come from the
     /// application's call to join the group, or from a peer.
     contacts: BTreeSet<NodeId>,
@@ -55,7 +57,7 @@ struct AwaitingMembership {
 
 /// The reason why a replica has stopped.
 #[derive(Debug)]
-pub(super) enum Stop {
+pub(super) enum StopReason {
     /// The group has lost its quorum, and an operator has forced it to continue without this replica (a quorum recovery).
     Outcast,
     /// The replica was removed, and its export is in progress. The value is the group's last known membership, which the node
@@ -69,7 +71,7 @@ impl Lifecycle {
         self.is_member()
             && self.membership_goal().is_none()
             && self.removal_notices().is_none()
-            && self.stop().is_none()
+            && self.stop_reason().is_none()
     }
 
     /// Marks the replica as joining, or as quarantined if `quarantine` is set. All other state is reset, except `rejoins_as`.
@@ -78,17 +80,20 @@ impl Lifecycle {
         barrier: Barrier,
         quarantine: Option<Quarantine>,
     ) {
-        assert!(self.stop().is_none(), "a stopped replica stays stopped");
+        assert!(
+            self.stop_reason().is_none(),
+            "a stopped replica stays stopped"
+        );
         let awaiting = AwaitingMembership {
             barrier,
             leader_reported_index: None,
             quarantine,
         };
-        self.change(|pending| {
-            *pending = PendingChange {
+        self.update(|details| {
+            *details = Details {
                 awaiting: Some(awaiting),
-                rejoins_as: pending.rejoins_as.take(),
-                ..PendingChange::default()
+                rejoins_as: details.rejoins_as.take(),
+                ..Details::default()
             };
         });
     }
@@ -99,13 +104,13 @@ impl Lifecycle {
             self.quarantine().is_none(),
             "a quarantined replica must leave"
         );
-        self.change(|pending| {
-            pending.awaiting = None;
-            pending.contacts.clear();
+        self.update(|details| {
+            details.awaiting = None;
+            details.contacts.clear();
         });
     }
 
-    /// Records an index that a leader has reported to a joining replica.
+    /// Records an index that a leader has reported. Does nothing unless the replica is joining or quarantined.
     pub(in crate::raft) fn record_leader_index_if_joining(&mut self, index: Index) {
         if let Some(awaiting) = self.awaiting_mut() {
             awaiting.leader_reported_index = Some(index).max(awaiting.leader_reported_index);
@@ -113,36 +118,36 @@ impl Lifecycle {
     }
 
     pub(in crate::raft) fn set_membership_goal(&mut self, membership_goal: Option<MembershipGoal>) {
-        self.change(|pending| pending.membership_goal = membership_goal);
+        self.update(|details| details.membership_goal = membership_goal);
     }
 
     pub(in crate::raft) fn removal_notices_mut(&mut self) -> &mut RemovalNotices {
-        let pending = self.0.get_or_insert_default();
-        pending.removal_notices.get_or_insert_default()
+        let details = self.details.get_or_insert_default();
+        details.removal_notices.get_or_insert_default()
     }
 
     pub(in crate::raft) fn clear_removal_notices(&mut self) {
-        self.change(|pending| pending.removal_notices = None);
+        self.update(|details| details.removal_notices = None);
     }
 
     pub(in crate::raft) fn rejoins_as(&self) -> Option<&Member> {
-        self.0.as_ref()?.rejoins_as.as_ref()
+        self.details.as_ref()?.rejoins_as.as_ref()
     }
 
     pub(in crate::raft) fn set_rejoins_as(&mut self, member: Option<Member>) {
-        self.change(|pending| pending.rejoins_as = member);
+        self.update(|details| details.rejoins_as = member);
     }
 
-    pub(super) fn stop(&self) -> Option<&Stop> {
-        self.0.as_ref()?.stop.as_ref()
+    pub(super) fn stop_reason(&self) -> Option<&StopReason> {
+        self.details.as_ref()?.stop_reason.as_ref()
     }
 
-    pub(super) fn set_stop(&mut self, stop: Option<Stop>) {
-        self.change(|pending| pending.stop = stop);
+    pub(super) fn set_stop_reason(&mut self, reason: Option<StopReason>) {
+        self.update(|details| details.stop_reason = reason);
     }
 
     pub(in crate::raft) fn add_contacts(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        self.change(|pending| pending.contacts.extend(members));
+        self.update(|details| details.contacts.extend(members));
     }
 
     /// Whether the replica is neither joining nor quarantined.
@@ -171,35 +176,35 @@ impl Lifecycle {
     }
 
     pub(in crate::raft) fn membership_goal(&self) -> Option<&MembershipGoal> {
-        self.0.as_ref()?.membership_goal.as_ref()
+        self.details.as_ref()?.membership_goal.as_ref()
     }
 
     pub(in crate::raft) fn membership_goal_mut(&mut self) -> Option<&mut MembershipGoal> {
-        self.0.as_mut()?.membership_goal.as_mut()
+        self.details.as_mut()?.membership_goal.as_mut()
     }
 
     pub(in crate::raft) fn removal_notices(&self) -> Option<&RemovalNotices> {
-        self.0.as_ref()?.removal_notices.as_ref()
+        self.details.as_ref()?.removal_notices.as_ref()
     }
 
     pub(in crate::raft) fn contacts(&self) -> impl Iterator<Item = &NodeId> {
-        self.0.iter().flat_map(|pending| &pending.contacts)
+        self.details.iter().flat_map(|details| &details.contacts)
     }
 
     fn awaiting(&self) -> Option<&AwaitingMembership> {
-        self.0.as_ref()?.awaiting.as_ref()
+        self.details.as_ref()?.awaiting.as_ref()
     }
 
     fn awaiting_mut(&mut self) -> Option<&mut AwaitingMembership> {
-        self.0.as_mut()?.awaiting.as_mut()
+        self.details.as_mut()?.awaiting.as_mut()
     }
 
-    /// Calls `change` on the pending state, which it allocates if necessary. Frees that state again if the replica is settled
-    /// afterwards and will not rejoin.
-    fn change(&mut self, change: impl FnOnce(&mut PendingChange)) {
-        change(self.0.get_or_insert_default());
+    /// Calls `edit` on the details, which it allocates if necessary. Frees them again if the replica is settled afterwards and will
+    /// not rejoin.
+    fn update(&mut self, edit: impl FnOnce(&mut Details)) {
+        edit(self.details.get_or_insert_default());
         if self.is_settled() && self.rejoins_as().is_none() {
-            self.0 = None;
+            self.details = None;
         }
     }
 }

@@ -1,17 +1,18 @@
 //! The log's interface to the *apply stage*, the worker that runs the state machine on committed entries (Raft §5.3).
 //!
 //! The log tracks two indexes: `applied <= applying`. Entries up to `applying` were handed to the apply stage, and entries up to
-//! `applied` were reported back as applied. In this file, the *state* is the state machine's data. No entries are handed out in
-//! these cases:
+//! `applied` were reported back as applied. In this file, the *state* is the state machine's data.
 //!
-//! | Case | Field |
-//! |---|---|
-//! | The state is lost. | `state_missing` |
-//! | An entry that was not handed out yet cannot be read from the disk. | `unreadable` |
-//! | The state machine has yet to restore a snapshot. | `snapshot`, which holds the snapshot's index |
-//! | The state machine cannot apply the next entry. | `is_halted` |
+//! No entries are handed out in four cases. The last two columns show which cases each of the two snapshot queries covers:
 //!
-//! [`crate::raft::extensions::refill`] describes how a replica recovers from them.
+//! | Case | Field | `needs_snapshot` | `needs_or_restores_snapshot` |
+//! |---|---|---|---|
+//! | The state is lost. | `is_state_lost` | Yes | Yes |
+//! | An entry that was not handed out yet cannot be read from the disk. | `unreadable` | Yes | Yes |
+//! | A snapshot has arrived, and the state machine has yet to restore it. | `restoring_snapshot` | No | Yes |
+//! | The state machine cannot apply the next entry. | `is_halted` | No | No |
+//!
+//! [`crate::raft::extensions::refill`] describes how a replica recovers from these cases.
 
 use super::{ApplyRule, RaftLog};
 use crate::block::Block;
@@ -20,10 +21,11 @@ use crate::traits::LogError;
 use crate::types::Index;
 
 impl RaftLog {
-    /// Records that the state is lost. Nothing is applied until a snapshot is restored.
+    /// Records that the state is lost, or that a new replica has none yet. Nothing is applied until a snapshot is restored. A restore
+    /// that is in progress no longer counts.
     pub fn await_state(&mut self) {
-        self.snapshot = None;
-        self.state_missing = true;
+        self.restoring_snapshot = None;
+        self.is_state_lost = true;
         self.is_halted = false;
         self.apply_batches.clear();
     }
@@ -41,7 +43,7 @@ impl RaftLog {
     /// Records that the entry at `index` cannot be read. Only the highest such index is kept, and only for an entry that is still in
     /// the log. Returns whether that index has changed.
     pub fn on_unreadable(&mut self, index: Index) -> bool {
-        let has_changed = self.unreadable.max(self.compacted.0) < index && index <= self.last;
+        let has_changed = self.unreadable.max(self.compacted_index()) < index && index <= self.last;
         if has_changed {
             self.unreadable = index;
         }
@@ -53,58 +55,62 @@ impl RaftLog {
         self.unreadable
     }
 
-    /// Whether applying waits for a snapshot: either for one that has yet to arrive, or for the restore of one that has arrived.
+    /// Whether the replica needs a snapshot, or has received one that the state machine has not restored yet.
     pub fn has_pending_snapshot(&self) -> bool {
-        self.snapshot.is_some() || self.is_state_missing()
+        self.restoring_snapshot.is_some() || self.is_state_missing()
     }
 
-    /// Whether the replica needs a snapshot that has not arrived yet. Besides a lost state (the field `state_missing`), this covers a
-    /// state that cannot advance because an entry ahead of it is unreadable.
+    /// Whether the replica needs a snapshot that has not arrived yet. Either the state is lost, or it cannot advance because an entry
+    /// after `applying` is unreadable.
     pub fn is_state_missing(&self) -> bool {
-        self.state_missing || self.applying < self.unreadable
+        self.is_state_lost || self.applying < self.unreadable
     }
 
     /// Returns the lowest index that a snapshot must have to replace the state. All later entries are in the log and readable.
     pub fn state_floor(&self) -> Index {
-        self.compacted.0.max(self.unreadable)
+        self.compacted_index().max(self.unreadable)
     }
 
     /// Records that the state will be restored from the snapshot at `index`, and keeps the log. The replica must need a snapshot
-    /// ([`Self::is_state_missing`]), and the log must be able to continue from `index`.
+    /// (`needs_snapshot`), and the log must be able to continue from `index`.
     ///
     /// The snapshot may be older than the applied index. The entries after it are then applied again.
     pub fn replace_state(&mut self, index: Index) {
         assert!(
             self.is_state_missing() && self.state_floor() <= index && index <= self.last,
-            "a state that nobody misses"
+            "a snapshot replaces the state only if one is needed and the log continues from it"
         );
         self.commit = self.commit.max(index);
         self.applying = index;
         self.applied = self.applied.min(index);
-        self.snapshot = Some(index);
-        self.state_missing = false;
+        self.restoring_snapshot = Some(index);
+        self.is_state_lost = false;
         self.is_halted = false;
     }
 
-    /// Handles a snapshot at `index` that turned out to be damaged. If it is the one being restored, the state is missing again.
+    /// Handles a snapshot at `index` that turned out to be damaged. If it is the one being restored, the state counts as lost.
     pub fn on_snapshot_lost(&mut self, index: Index) {
-        if self.snapshot == Some(index) {
-            self.snapshot = None;
-            self.state_missing = true;
+        if self.restoring_snapshot == Some(index) {
+            self.restoring_snapshot = None;
+            self.is_state_lost = true;
         }
     }
 
     /// Records that the state machine has applied up to `index`.
     ///
-    /// A late report about an earlier state is ignored. Its index can be higher than that of the snapshot that replaces this state.
+    /// A stale report is ignored. The apply stage runs in the background, so this can happen:
+    ///
+    /// 1. The apply stage is handed the entries up to 9, or a snapshot at index 9.
+    /// 2. The state is lost, and the restore of a snapshot at index 5 begins.
+    /// 3. The report for index 9 arrives. It describes the lost state, and not the new one.
     pub fn on_applied(&mut self, index: Index) {
-        let is_superseded = match self.snapshot {
-            // During a restore, only the report of that restore counts.
-            Some(snapshot) => index != snapshot,
-            // While the state is lost, a report counts only if it is about entries that are still with the apply stage.
-            None => self.state_missing && !(self.applied..=self.applying).contains(&index),
+        let is_stale = match self.restoring_snapshot {
+            // During a restore, only the report for the snapshot's index counts.
+            Some(snapshot_index) => index != snapshot_index,
+            // While the state is lost, a report counts only if its index is within the range that is currently handed out.
+            None => self.is_state_lost && !(self.applied..=self.applying).contains(&index),
         };
-        if is_superseded {
+        if is_stale {
             return;
         }
         assert!(
@@ -114,7 +120,7 @@ impl RaftLog {
             self.applying
         );
         self.applied = index;
-        self.snapshot = None;
+        self.restoring_snapshot = None;
         // Forget the applied batches (kept as last index and size), and the applied configuration changes.
         while self
             .apply_batches

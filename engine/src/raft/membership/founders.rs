@@ -25,12 +25,14 @@ use crate::types::NodeId;
 /// One common member would prove nothing, because every call lists the node that receives it.
 const MIN_COMMON_MEMBERS: usize = 2;
 
-/// The digests of the founders. They are `None` if an earlier release has created the group or rewritten its membership.
+/// The record of the founders. Its `digests` are `None` if an earlier release has created the group or rewritten its membership.
 ///
 /// One replica may have the digests while another lacks them, and their memberships must still be equal. All values of this type
 /// therefore compare as equal.
 #[derive(Debug, Clone, Copy, Default)]
-pub(in crate::raft) struct Founders(pub Option<Digests>);
+pub(in crate::raft) struct Founders {
+    pub digests: Option<Digests>,
+}
 
 /// Two checksums of a list of members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,7 +61,7 @@ impl Founders {
         let Some(Digests {
             roles,
             with_addresses,
-        }) = self.0
+        }) = self.digests
         else {
             return encoded;
         };
@@ -68,13 +70,14 @@ impl Founders {
 
     /// Reads what [`Self::write`] added.
     pub(super) fn read(encoded: &[u8]) -> Self {
-        Self(Note::Founders.find_text(encoded).and_then(|text| {
+        let digests = Note::Founders.find_text(encoded).and_then(|text| {
             let (roles, with_addresses) = text.split_once(' ')?;
             Some(Digests {
                 roles: u32::from_str_radix(roles, 16).ok()?,
                 with_addresses: u32::from_str_radix(with_addresses, 16).ok()?,
             })
-        }))
+        });
+        Self { digests }
     }
 }
 
@@ -105,23 +108,25 @@ fn member_without_port(role: MemberRole, host: String) -> Member {
 impl Membership {
     /// Records the present members as the founders.
     pub(crate) fn record_founders(&mut self) {
-        self.formats.founders = Founders(Some(Digests::of(&self.members)));
+        self.formats.founders.digests = Some(Digests::of(&self.members));
     }
 
     /// Copies the founders from another membership of this group, if that membership knows them.
     pub(in crate::raft) fn keep_founders_of(&mut self, other: &Self) {
-        self.formats.founders.0 = other.formats.founders.0.or(self.formats.founders.0);
+        let own = self.formats.founders.digests;
+        self.formats.founders.digests = other.formats.founders.digests.or(own);
     }
 
     /// Whether the founders are known, and differ from `call`, the membership that a `Bootstrap` call lists.
     pub(in crate::raft) fn founders_differ_from(&self, call: &Self) -> bool {
-        let founders = self.formats.founders.0;
+        let founders = self.formats.founders.digests;
         founders.is_some_and(|founders| founders != Digests::of(&call.members))
     }
 
     /// Whether both memberships know their founders, and have the same ones.
     pub(in crate::raft) fn shares_founders_with(&self, other: &Self) -> bool {
-        self.formats.founders.0.is_some() && self.formats.founders.0 == other.formats.founders.0
+        let own = self.formats.founders.digests;
+        own.is_some() && own == other.formats.founders.digests
     }
 
     /// Whether a `Bootstrap` with the membership `call` repeats the one that created this group, and so needs no change.
@@ -133,7 +138,7 @@ impl Membership {
         // `common` has a pair of records for each node that is both in the call and in the present membership.
         let pairs = call.members.iter();
         let mut common = pairs.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
-        match self.formats.founders.0 {
+        match self.formats.founders.digests {
             Some(founders) if founders == requested => true,
             // The ids and roles are the original ones, but an address differs. The call may list addresses that were corrected
             // since, so it must match the present addresses.
