@@ -4,8 +4,8 @@
 //!
 //! 1. The group's shard (the event loop that runs it) finds that a snapshot is due, and queues [`SnapshotWork::Begin`].
 //! 2. A free snapshot thread takes that item, asks the shard for the view, and waits.
-//! 3. The shard *reserves* the waiting thread, and sends one task to the worker that applies the group's entries.
-//! 4. That worker takes the view between two entries, and passes it to the waiting thread, which writes it.
+//! 3. The shard *reserves* the waiting thread, so that it gets only one view, and instructs the worker that applies the group's entries.
+//! 4. That worker takes the view between two entries, and passes it in a `SnapshotTask::Save` to the waiting thread, which writes it.
 //!
 //! The view is taken this late because it can keep old data of all groups in memory. If views were taken in step 1:
 //!
@@ -33,7 +33,7 @@ use crate::types::GroupId;
 pub(super) enum SnapshotWork {
     /// A snapshot of this group is due, and its view has not been taken yet.
     Begin(GroupId),
-    /// Any other work.
+    /// A task that is ready to run, such as a restore or a deletion.
     Task(SnapshotTask),
 }
 
@@ -43,8 +43,8 @@ impl SnapshotWork {
         match self {
             // `Keep` flushes a state machine that stores its own state. It stands in for a snapshot, so it has the same priority.
             Self::Begin(_) | Self::Task(SnapshotTask::Keep(..)) => queue.push(self).is_ok(),
-            // A joining or leaving replica may wait for any other task, so such a task overtakes the queued snapshots. There may
-            // be thousands of those.
+            // The other tasks overtake the queued snapshots, of which there may be thousands, because a replica that joins or leaves
+            // its group may be waiting for them.
             Self::Task(_) => queue.push_urgent(self).is_ok(),
         }
     }
@@ -65,7 +65,7 @@ pub(super) struct SnapshotQueues {
     unclassified: TaskQueue<SnapshotWork>,
     /// The work of all groups that are not small, for the regular snapshot threads.
     large: TaskQueue<SnapshotWork>,
-    /// The pending request of each group. `None` once the host is stopping.
+    /// The pending view request of each group. `None` once the host is stopping.
     view_requests: Mutex<Option<BTreeMap<GroupId, ViewRequest>>>,
 }
 
@@ -79,7 +79,7 @@ impl SnapshotQueues {
     }
 
     /// Reserves the thread that is waiting for the group's view. Returns false if no thread waits, or if it is already reserved.
-    /// After false, the caller must queue [`SnapshotWork::Begin`] instead of taking a view.
+    /// In both cases, the caller must queue [`SnapshotWork::Begin`] instead of taking a view.
     pub fn reserve_waiting_thread(&self, group: GroupId) -> bool {
         let mut view_requests = self.view_requests.lock();
         let request = view_requests
@@ -108,7 +108,7 @@ impl<M: StateMachine> Inner<M> {
     fn run_snapshot_work(&self, work: SnapshotWork) {
         let task = match work {
             SnapshotWork::Task(task) => Some(task),
-            SnapshotWork::Begin(group) => self.begin_save(group),
+            SnapshotWork::Begin(group) => self.request_view(group),
         };
         let Some(task) = task else {
             return; // the host is stopping
@@ -125,16 +125,16 @@ impl<M: StateMachine> Inner<M> {
             }
             Err(error) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
-                // The failure is reported like that of the log: `Fenced` means that no further write is possible.
+                // The failure is reported like that of the log: after `Fenced`, the node serves nothing until a restart.
                 self.on_fatal_error(&LogError::Fenced(Arc::new(io::Error::other(error))));
             }
         }
     }
 
-    /// Asks the shard for a group's view, and waits for the task that answers the request. Returns `None` if the host is stopping.
-    fn begin_save(&self, group: GroupId) -> Option<SnapshotTask> {
+    /// Asks the shard for a group's view (step 2), and waits for the reply. Returns `None` if the host is stopping.
+    fn request_view(&self, group: GroupId) -> Option<SnapshotTask> {
         self.parts.machine.prepare_snapshot(group);
-        let (reply, view) = mpsc::channel();
+        let (reply, reply_receiver) = mpsc::channel();
         let request = ViewRequest {
             is_reserved: false,
             reply,
@@ -145,7 +145,7 @@ impl<M: StateMachine> Inner<M> {
             .as_mut()?
             .insert(group, request);
         self.push(group, ShardInput::BeginSnapshot(group)).ok()?;
-        view.recv().ok()
+        reply_receiver.recv().ok()
     }
 
     /// Queues work for the snapshot threads. Returns false if the host is stopping.
@@ -158,8 +158,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Passes a task that answers a request for a view to the waiting thread, and queues any other task. Returns false if the
-    /// host is stopping.
+    /// Passes the reply to a view request directly to the thread that waits for it (step 4). Any other task is queued. Returns false
+    /// if the host is stopping.
     pub(super) fn push_snapshot_task(&self, task: SnapshotTask) -> bool {
         let request = match &task {
             SnapshotTask::Save(group, ..)

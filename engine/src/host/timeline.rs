@@ -72,8 +72,8 @@ impl Timeline {
         self.begin
     }
 
-    /// Records the end of a stage. Only the first record counts, so the time of a retry is added to the stage in which the
-    /// first attempt failed.
+    /// Records the end of a stage, unless it is already recorded. A retry passes the early stages again and leaves their ends
+    /// unchanged, so its time counts towards the first stage that the failed attempt did not complete.
     pub fn stamp(&self, stage: Stage, at: Instant) {
         let end = &self.ends[stage as usize];
         if end.load(Relaxed) == 0 {
@@ -84,24 +84,27 @@ impl Timeline {
 
     /// Returns the name and duration of each stage. The durations add up to the time from the request's beginning to `end`.
     ///
-    /// The time after the last recorded stage goes to the stage that follows it, so an abandoned request shows what it waited for.
-    /// The time of an earlier stage without a record goes to the next recorded stage. Stages that took no time are omitted.
+    /// - The first stage after the last recorded one is still in progress, and lasts until `end`. An abandoned request thus shows
+    ///   what it waited for.
+    /// - The time of any earlier stage without a record counts towards the next recorded stage.
+    /// - Stages that took no time are omitted.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
-        // The loop walks backwards. The recorded end of a stage is also the start of the next stage, and so gives its duration.
-        let (mut next_stage_name, mut next_stage_end) = (STAGES[0].1, end - self.begin);
-        for &(stage, stage_name) in STAGES.iter().rev() {
-            let nanos = self.ends[stage as usize].load(Relaxed);
-            if nanos != 0 {
-                let ended = Duration::from_nanos(nanos).min(next_stage_end);
-                stages.push((next_stage_name, next_stage_end.saturating_sub(ended)));
-                (next_stage_name, next_stage_end) = (stage_name, ended);
+        // The loop walks backwards. `later_name` and `later_end` describe the stage whose start is not known yet. That stage starts
+        // at the next recorded end that the loop finds, or else at the request's beginning.
+        let (mut later_name, mut later_end) = (STAGES[0].1, end - self.begin);
+        for &(stage, name) in STAGES.iter().rev() {
+            let end_nanos = self.ends[stage as usize].load(Relaxed);
+            if end_nanos != 0 {
+                let stage_end = Duration::from_nanos(end_nanos).min(later_end);
+                stages.push((later_name, later_end.saturating_sub(stage_end)));
+                (later_name, later_end) = (name, stage_end);
             } else if stages.is_empty() {
-                // No later stage has been recorded. The earliest of these trailing stages is the one still in progress.
-                next_stage_name = stage_name;
+                // Neither this stage nor a later one has ended. The earliest such stage is the one in progress.
+                later_name = name;
             }
         }
-        stages.push((next_stage_name, next_stage_end));
+        stages.push((later_name, later_end));
         stages.retain(|(_, time)| !time.is_zero());
         stages.reverse();
         stages
@@ -112,7 +115,7 @@ impl Timeline {
 #[derive(Default)]
 pub(super) struct Timelines {
     /// The sequence number ("ticket") of the shard's newest batch of log writes.
-    ticket: u64,
+    newest_ticket: u64,
     /// The proposals that wait for the local log's sync, each with the ticket of the batch that writes its entry.
     unsynced: VecDeque<(u64, Arc<Timeline>)>,
     /// The proposals of each group that wait to be committed, each with its log index.
@@ -136,30 +139,31 @@ impl Timelines {
         }
     }
 
-    /// Records the stages that ended in the turn that has returned `effects`. `begin` is the start of that turn.
-    pub fn on_effects<O, R>(&mut self, effects: &TurnEffects<Client<O>, R>, begin: Instant) {
-        self.ticket = effects
+    /// Records the stages that ended in the turn that has returned `effects`.
+    pub fn on_effects<O, R>(&mut self, effects: &TurnEffects<Client<O>, R>, turn_start: Instant) {
+        self.newest_ticket = effects
             .write
             .as_ref()
-            .map_or(self.ticket, |batch| batch.ticket);
-        let mut end = None;
+            .map_or(self.newest_ticket, |batch| batch.ticket);
+        let mut turn_end = None; // The clock is read at most once, and only if a traced proposal is committed.
         for task in &effects.apply {
             // `Await` means that a proposal has got its log index. `Apply` means that entries are committed.
             if let ApplyTask::Await(group, index, _, client) = task
                 && let Some(timeline) = &client.timeline
             {
-                timeline.stamp(Stage::Leader, begin);
-                self.unsynced.push_back((self.ticket, Arc::clone(timeline)));
+                timeline.stamp(Stage::Leader, turn_start);
+                self.unsynced
+                    .push_back((self.newest_ticket, Arc::clone(timeline)));
                 let waiting = self.uncommitted.entry(*group).or_default();
                 waiting.push_back((*index, Arc::clone(timeline)));
             } else if let ApplyTask::Apply(group, blocks) = task
                 && let Some(waiting) = self.uncommitted.get_mut(group)
             {
-                let last = blocks.last().map_or(Index::ZERO, Block::last);
-                let count = waiting.partition_point(|(index, _)| *index <= last);
+                let last_committed = blocks.last().map_or(Index::ZERO, Block::last);
+                let count = waiting.partition_point(|(index, _)| *index <= last_committed);
                 for (_, timeline) in waiting.drain(..count) {
-                    timeline.stamp(Stage::Peers, begin);
-                    timeline.stamp(Stage::Commit, *end.get_or_insert_with(Instant::now));
+                    timeline.stamp(Stage::Peers, turn_start);
+                    timeline.stamp(Stage::Commit, *turn_end.get_or_insert_with(Instant::now));
                 }
             }
         }

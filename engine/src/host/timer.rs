@@ -26,7 +26,7 @@ use crate::types::{GroupId, Index};
 /// The time between two calls of the state machine.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// An interval that takes longer than this means that the process was suspended or starved.
-const STALL_THRESHOLD: Duration = Duration::from_millis(1500);
+const SUSPENSION_THRESHOLD: Duration = Duration::from_millis(1500);
 /// How often pending read indexes are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Commands are dropped if they are not confirmed within this time.
@@ -50,13 +50,13 @@ impl<M: StateMachine> Inner<M> {
         let mut unconfirmed = Vec::new();
         while !self.stopping.load(Ordering::Acquire) {
             let interval_start = Instant::now();
-            self.propose_for_one_interval(&mut unconfirmed);
+            self.wait_interval_and_propose(&mut unconfirmed);
             balancer.rebalance(self); // moves groups from the busiest shard (event loop) to the least busy one
             let (has_space, now) = (self.parts.log.has_room(), Instant::now());
-            if now - interval_start > STALL_THRESHOLD || !has_space {
-                // The process was stalled or the log's disk is full, so clients may have been unable to renew their leases.
-                // `leading` records since when this node leads each group, and no lease's timeout starts before that time.
-                // `begin_anew` sets these times to now, which gives each lease its full duration again.
+            if now - interval_start > SUSPENSION_THRESHOLD || !has_space {
+                // The process was suspended or the log's disk is full, so clients may have been unable to renew their leases.
+                // A lease's timeout starts no earlier than this node's leadership of the group. `begin_anew` resets the start of
+                // every leadership to now, which gives each lease its full duration again.
                 self.leading.begin_anew();
                 continue;
             }
@@ -88,17 +88,18 @@ impl<M: StateMachine> Inner<M> {
     }
 
     /// Waits for one interval, and meanwhile proposes the commands whose read index arrives.
-    fn propose_for_one_interval(&self, unconfirmed: &mut Vec<UnconfirmedCommands>) {
+    fn wait_interval_and_propose(&self, unconfirmed: &mut Vec<UnconfirmedCommands>) {
         let end = Instant::now() + INTERVAL;
         while let Some(remaining) = end.checked_duration_since(Instant::now())
             && !self.stopping.load(Ordering::Acquire)
         {
             let is_idle = unconfirmed.is_empty();
             std::thread::park_timeout(if is_idle { remaining } else { POLL_INTERVAL });
+            // Commands stay in the list only while their read is pending and has not timed out.
             unconfirmed.retain_mut(|waiting| match waiting.read.try_recv() {
                 Err(TryRecvError::Empty) => waiting.requested_at.elapsed() < CONFIRM_TIMEOUT,
-                Err(TryRecvError::Closed) | Ok(Err(_)) => false,
-                Ok(Ok(_)) => {
+                Err(TryRecvError::Closed) | Ok(Err(_)) => false, // the read was dropped or has failed
+                Ok(Ok(_read_index)) => {
                     self.propose_confirmed(waiting);
                     false
                 }
@@ -106,7 +107,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Proposes the commands, unless this node has gained or lost the leadership since the state machine returned them.
+    /// Proposes the commands, unless this node has gained or lost the leadership since the state machine returned them. A reset
+    /// by `begin_anew` counts as a new leadership.
     fn propose_confirmed(&self, confirmed: &mut UnconfirmedCommands) {
         let has_leadership_changed = match self.leading.since(confirmed.group) {
             Some(leading_since) => leading_since > confirmed.requested_at,

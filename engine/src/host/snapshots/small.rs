@@ -4,9 +4,9 @@
 //! spends most of its time waiting for syncs. Many small snapshots therefore run at once, because a file system serves all waiting
 //! syncs with one journal commit.
 //!
-//! A node that joins a group receives a snapshot, and restores the group's state from it. These snapshots arrive one at a time, so
-//! each restore would finish before the next one starts, and they would share no journal commit. While the node is joining many
-//! groups, it therefore collects the restores and starts them together, as a *batch*.
+//! A node that joins a group receives a snapshot, and restores the group's state from it. The snapshots of different groups arrive one
+//! after the other. If each restore started at once, it would finish before the next one, and they would share no journal commit. A
+//! node that is joining many groups therefore collects the restores and starts them together, as a *batch*.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
@@ -21,9 +21,9 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// Restores are not batched while the node is joining at most this many groups. The disk is then mostly idle, so batching would only
-/// delay them.
-const FEW_JOINS: usize = 8;
+/// This many joining groups do not count towards the batch size. With so few, the disk is mostly idle, and batching would only delay
+/// the restores.
+const UNBATCHED_JOINS: usize = 8;
 /// The longest time that a restore waits for its batch to fill.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -35,11 +35,13 @@ impl<M: StateMachine> Inner<M> {
         let mut running = 0;
         thread::scope(|scope| {
             self.dispatch_by_size(&mut |work| {
+                // At the limit, wait until a thread has finished.
                 if running == MAX_THREADS && done_receiver.recv().is_ok() {
                     running -= 1;
                 }
                 // The work is sent to the thread after the spawn, so that a failed spawn does not drop it.
-                let ((work_sender, work_receiver), done_sender) = (mpsc::channel(), &done_sender);
+                let (work_sender, work_receiver) = mpsc::channel();
+                let done_sender = &done_sender;
                 let thread = thread::Builder::new().name(Thread::SmallSnapshots.to_string());
                 let spawned = thread.spawn_scoped(scope, move || {
                     let run = || {
@@ -87,10 +89,10 @@ impl<M: StateMachine> Inner<M> {
                 SnapshotWork::Begin(_) | SnapshotWork::Task(_) => start(work),
             }
             // A batch takes half of the joining groups, so that the other half receives its snapshots while the batch is restored.
-            // `joins` also counts the groups that the node is leaving.
-            let joins = self.membership_calls.lock().len().saturating_sub(FEW_JOINS);
-            let batch_size = (joins / 2).min(MAX_THREADS);
-            // `wait_until` returns false if the deadline passes before more work arrives.
+            // The count is an upper bound, because it includes the groups that the node is leaving.
+            let joining_groups = self.membership_calls.lock().len();
+            let batch_size = (joining_groups.saturating_sub(UNBATCHED_JOINS) / 2).min(MAX_THREADS);
+            // The batch starts when it is full, or when the deadline passes before more work arrives (`wait_until` returns false).
             if batch.len() >= batch_size || !unclassified.wait_until(deadline) {
                 batch.drain(..).for_each(&mut *start);
             }

@@ -11,7 +11,8 @@
 //!
 //! J's node may have no record of its earlier replica, so J asks the group for a **barrier**: the leader's commit index, which a
 //! quorum confirms as for a linearizable read (thesis §6.4). The request is sent after the new replica was created, so the barrier
-//! covers each committed entry that an earlier replica has acknowledged. The **barrier's term** is the term of the response.
+//! covers each committed entry that an earlier replica has acknowledged. The **barrier's term** is the term in the response.
+//! The entry at the barrier's index was committed in that term or earlier, so its own term may be lower.
 //!
 //! ```text
 //! joining replica ─ BarrierRequest ─▶ leader ─ a quorum without that replica confirms ─▶ BarrierResponse
@@ -24,8 +25,8 @@
 //! | Installs a snapshot | Never | If the snapshot covers the barrier |
 //!
 //! A candidate's applied configuration reaches the barrier if the last configuration change that it has applied is at or after the
-//! barrier's index. K's is not, so J refuses K in step 4. These rules end when the replica installs a snapshot. Raft's limit of
-//! one vote per term applies throughout.
+//! barrier's index. In step 4, K's last applied change precedes the barrier, so J refuses K. The rules in the table end when the
+//! replica installs a snapshot. Raft's limit of one vote per term applies throughout.
 //!
 //! A joining replica keeps its barrier in memory, and requests a new one after a restart. The exception is a witness, a member that
 //! votes but stores no data. A witness is a voter as soon as it is added, so the group may then have no quorum without it. If the
@@ -33,14 +34,15 @@
 //! asks to join.
 //!
 //! Barriers have one other use. A replica that may have lost votes or entries is [quarantined](super::quarantine), and never
-//! votes. It requests a barrier to recognize outdated reports that the group has removed it.
+//! votes. It uses a barrier to recognize outdated reports that the group has removed it. `Group::is_joining` is true for such a
+//! replica too.
 //!
 //! # A barrier without a quorum
 //!
 //! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's
 //! barrier. The first voter is part of every quorum, however, so no configuration change can have been committed without it. That
 //! voter therefore **issues** a barrier on its own, whether or not it leads. The barrier is the index of the last configuration
-//! change that the voter has applied.
+//! change that the voter has applied. The barrier's term is that of the voter's last committed entry.
 //!
 //! If no voter is part of every quorum, barriers need a quorum of replicas that can already vote. A leader refuses a configuration
 //! change that would leave no such quorum.
@@ -60,9 +62,10 @@ use crate::types::{Index, NodeId, Term};
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
-    /// The barrier's term and index, once a response has arrived. The entry at that index was committed in that term or earlier.
+    /// The barrier's term and index, once a response has arrived.
     pub entry: Option<(Term, Index)>,
-    /// The leader's term and the snapshot's index, if this replica has declined a snapshot that ends before the barrier.
+    /// The sender's term and the index of the newest snapshot that this replica has declined, because it ends before the barrier.
+    /// The next request in that term asks for a later snapshot.
     pub declined: Option<(Term, Index)>,
 }
 
@@ -75,17 +78,17 @@ impl Barrier {
         }
     }
 
-    /// Whether the snapshot covers the barrier, so that a joining replica may install it. One of two conditions must hold.
+    /// Whether the snapshot covers the barrier, so that a joining replica may install it. Either of two conditions is enough:
     ///
-    /// The first is that the snapshot's term is later than the barrier's. The index then does not matter, because an operator's
-    /// forced recovery from a loss of quorum may have discarded the entry at the barrier's index.
+    /// - The snapshot reaches the barrier's index, whatever its term.
+    /// - The snapshot's term is later than the barrier's, whatever its index. An operator's forced recovery from a loss of quorum
+    ///   may have discarded the entry at the barrier's index.
     ///
-    /// The second is that the snapshot reaches the barrier's index. Its term may then be lower than the barrier's. If the term had
-    /// to match too, the group could get stuck:
+    /// If the first condition also required the barrier's term, the group could get stuck:
     ///
-    /// 1. A voter issues a barrier without a quorum. The barrier's term is that of the voter's last committed entry, E, which lies
-    ///    after the barrier's index.
-    /// 2. The voter crashes and forgets that E is committed. Its snapshots now end before E, and have a lower term.
+    /// 1. A voter issues a barrier without a quorum. The index is that of a configuration change in term 1. The term is 2, that of
+    ///    the voter's last committed entry, E.
+    /// 2. The voter crashes and forgets that E is committed. Its snapshots now end before E, in term 1.
     /// 3. The voter cannot commit E again without this replica, but this replica declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
@@ -140,7 +143,7 @@ impl Group {
         self.barrier().filter(|_| is_witness)
     }
 
-    /// Whether the replica needs a barrier, and has none yet. `is_joining` is true for a quarantined replica too.
+    /// Whether the replica needs a barrier, because it is joining or quarantined, and has none yet.
     pub(in crate::raft) fn awaits_barrier(&self) -> bool {
         self.is_joining() && self.barrier().is_none()
     }
@@ -155,8 +158,11 @@ impl Group {
         }
     }
 
-    /// Handles a barrier request. If possible, this replica issues a barrier on its own. Otherwise a leader confirms its commit
-    /// index as for a read, with a quorum that does not include the sender, and any other replica responds without an index.
+    /// Handles a barrier request in the first of these ways that applies:
+    ///
+    /// 1. A replica that is part of every quorum issues a barrier on its own.
+    /// 2. A leader confirms its commit index as for a read, with a quorum that does not include the sender.
+    /// 3. Any other replica responds without an index.
     pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
         if self.issue_barrier_without_quorum(from, nonce) {
             return;
@@ -191,7 +197,7 @@ impl Group {
     }
 
     /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms. It then
-    /// asks its leader for a snapshot. A witness that knows no leader can now send its join request.
+    /// asks its leader for a snapshot. A new witness has held back its join request until now, and sends it if it knows no leader.
     fn continue_join_with_barrier(&mut self, term: Term) {
         // A witness's barrier must be written to the disk.
         self.history.needs_write |= self.barrier_to_store().is_some();
@@ -228,7 +234,7 @@ impl Group {
             Votes::FromBarrier => self
                 .barrier()
                 .is_some_and(|(_, barrier)| barrier <= candidate_configuration),
-            // `InNewerConfiguration` applies to a wiped node. `own_incarnation_may_vote` checks its additional condition.
+            // `InNewerConfiguration` is the right of a node whose disk was wiped. `own_incarnation_may_vote` restricts it further.
             Votes::InNewerConfiguration | Votes::Yes => {
                 self.membership.index <= candidate_configuration
                     || self.configuration.votes(candidate)
@@ -245,14 +251,15 @@ impl Group {
     /// 3. This replica returns, and issues a barrier that precedes those entries.
     fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
         // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
-        let is_member = self.membership.index > Index::ZERO && !self.is_joining();
-        let may_issue = is_member
+        let is_proven_member = self.membership.index > Index::ZERO && !self.is_joining();
+        let may_issue = is_proven_member
             // A replica on another data directory (incarnation) than the recorded one may have lost entries.
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
             // After a restart, the unapplied changes are unknown until the log has been scanned.
             && !self.log.has_unscanned_entries()
+            // Each item is the index of an unapplied change, and the configuration after it.
             && self
                 .logged_configurations()
                 .all(|it| it.1.is_in_every_quorum(self.node));
@@ -264,13 +271,16 @@ impl Group {
         true
     }
 
-    /// Whether this leader knows that the voter can vote without a further barrier.
+    /// Whether this leader knows that `voter`, a voter of `configuration`, is *ready*: it can vote without a further barrier.
     ///
-    /// That holds for the leader itself, and for a peer that has replicated the change that added it.
+    /// These voters are ready:
     ///
-    /// It also holds for a witness whose latest join request (`join_round`) says that it has a barrier, but only if `configuration`
-    /// adds no other voter. That request may be from an earlier replica of the witness. The present replica would then still need
-    /// a barrier, so the existing voters must remain able to confirm one.
+    /// - The leader itself.
+    /// - A peer that has replicated the change that added it.
+    /// - A witness whose latest join request (`join_round`) says that it has a barrier, if `configuration` adds no other voter.
+    ///
+    /// The last case is restricted because the request may be from an earlier replica of the witness. The present replica would then
+    /// still need a barrier, so the existing voters must remain able to confirm one.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -291,19 +301,21 @@ impl Group {
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// A voter is *ready* if it needs no further barrier. A change that keeps the voters (`halves`: the new and the old ones) is
-    /// always allowed. Any other change must meet three conditions:
+    /// A change is always allowed if `next` has the same voters as the present configuration, in both `halves` of a joint one. Any
+    /// other change must meet three conditions, in which a *ready* voter is one that needs no further barrier:
     ///
-    /// - A quorum of the present voters is ready. It is needed because the pending change may prevent barriers without a quorum.
-    /// - At least one voter of `next` is ready and is not a witness. A leader would otherwise send the witnesses no entries,
-    ///   and could confirm no read.
-    /// - A quorum of `next` is ready, or a voter that meets the second condition is part of every quorum of `next`.
+    /// 1. The present configuration has a quorum of ready voters. While the change is pending, it may keep a single voter from
+    ///    issuing barriers on its own.
+    /// 2. `next` has a ready voter with data, which means one that is not a witness. A leader would otherwise send the witnesses no
+    ///    entries, and could confirm no read.
+    /// 3. `next` has a quorum of ready voters, or one ready voter with data is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_ready_quorum = |voters: &Configuration| {
             voters.has_quorum_of(|id| self.is_known_ready_to_vote(id, voters))
         };
         let mut ready_data_voters = next.all();
         ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
+        // Conditions 2 and 3: `any` is false if no voter with data is ready.
         let can_issue_afterwards = ready_data_voters
             .iter()
             .any(|&id| has_ready_quorum(next) || next.is_in_every_quorum(id));

@@ -4,14 +4,14 @@
 //! Replicas detect that by exchanging short summaries of their logs ([`super::lineage`]).
 //!
 //! A peer with another history is a **rival**, and a replica has a **conflict** while it has rivals. The replica ignores a rival's
-//! messages, and requests its summary again in each election timeout. The conflict is kept in memory only, and the replica still
-//! votes for peers that share its own history. These peers therefore serve clients again as soon as a quorum of them is back.
+//! messages, and requests its summary again in each election timeout. The conflict is kept in memory only. The replica still votes
+//! for peers that share its own history, so that history serves clients again as soon as a quorum of its replicas is back.
 //!
 //! | A replica with rivals | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
-//! | Stops serving | It has no leader, and either a quorum needs the rivals' votes, or no leader was elected for some time. |
-//! | Does not lead | The other history lists this node as a member, and takes precedence (`Group::yields_to_other_history`). |
+//! | Stops serving | It has no leader, and a quorum needs the rivals, the other history takes precedence, or elections keep failing. |
+//! | Does not lead | The other history takes precedence (`Group::yields_to_other_history`). |
 //! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 //!
 //! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
@@ -43,9 +43,9 @@ pub(in crate::raft) struct Conflict {
     rivals: BTreeMap<NodeId, Rival>,
     /// Ticks until the replica requests the summaries again.
     ticks_until_request: u32,
-    /// The last entry that was searched. The log has no client command up to it.
+    /// The index and term of the last entry that was searched. The log has no client command up to it.
     searched_up_to: (Index, Term),
-    /// Whether the log has client data: a client command, or compacted or unreadable entries that may include one.
+    /// Whether the search has found a client command, or compacted or unreadable entries that may include one.
     has_data: bool,
 }
 
@@ -64,7 +64,7 @@ struct Rival {
 
 impl Conflict {
     /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
-    fn rival_quorum(&self) -> Option<&Membership> {
+    fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
             let agrees = |id| Some(self.rivals.get(&id)?.membership == **reported);
@@ -75,7 +75,7 @@ impl Conflict {
 }
 
 impl Group {
-    /// Whether the replica has stopped serving because of its rivals. A replica that has rivals but still serves returns `false`.
+    /// Whether the replica has stopped serving because of its rivals.
     pub(crate) fn is_in_conflict(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
@@ -106,8 +106,8 @@ impl Group {
         memberships.max_by_key(|reported| reported.index)
     }
 
-    /// Whether the log is known to have no client command.
-    fn has_no_client_data(&self, conflict: &Conflict) -> bool {
+    /// Whether the search has covered the whole log, and has found no client command.
+    fn is_proven_free_of_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
         // A quarantined replica is one that may have lost its log. Its state machine may still have client data.
         !conflict.has_data && conflict.searched_up_to == end && !self.is_quarantined()
@@ -123,18 +123,25 @@ impl Group {
         };
         let conflict = self.history.conflict.as_ref();
         conflict.is_some_and(|conflict| {
-            self.has_no_client_data(conflict) && conflict.rivals.values().any(has_other_incarnation)
+            self.is_proven_free_of_client_data(conflict)
+                && conflict.rivals.values().any(has_other_incarnation)
         })
     }
 
     /// Returns the membership of the other history, if this replica should be deleted and join that history.
     pub(crate) fn rival_membership_to_join(&self) -> Option<&Membership> {
         let conflict = self.history.conflict.as_ref()?;
-        let reported = conflict.rival_quorum();
-        reported.filter(|_| self.has_no_client_data(conflict) && self.is_in_conflict())
+        let reported = conflict.membership_of_rival_quorum();
+        reported.filter(|_| self.is_proven_free_of_client_data(conflict) && self.is_in_conflict())
     }
 
-    /// Whether the other history takes precedence. The replica must not lead in that case. Otherwise:
+    /// Whether the other history takes precedence. That is so in three cases:
+    ///
+    /// - A quorum of the other history lists this node as a member.
+    /// - The other history has added members since this node's disk was wiped or copied.
+    /// - This replica was bootstrapped on an empty disk, and the other history has recorded an earlier disk of this node.
+    ///
+    /// The replica must then not lead. Otherwise:
     ///
     /// 1. One node creates a group, and two more join.
     /// 2. The first node is wiped or rolled back, and leads the group alone again.
@@ -144,22 +151,21 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
-        // The founders are the group's initial members. This is true if they are still its members, or are unknown.
+        // The founders are the group's initial members. The call compares the founders of `own` with the present members of `own`,
+        // and returns false if the founders are unknown.
         let may_have_initial_members = !own.founders_differ_from(own);
-        // The other history has added members since this disk was wiped or copied: it has recorded this node, while this history
-        // has never recorded the rival, and has not changed its members.
+        // The rival's history has recorded this node, while this history has never recorded the rival or changed its members.
         let rival_has_added_members = |node: &NodeId, reported: &Membership| {
             reported.incarnations.contains_key(&self.node)
                 && !own.incarnations.contains_key(node)
                 && may_have_initial_members
         };
-        // This replica was bootstrapped on an empty disk, and the rival's history has recorded an earlier disk of this node.
         let rival_predates_wipe = |reported: &Membership| {
             self.is_new_initial_member
                 && reported.has_other_incarnation(self.node, self.incarnation)
         };
         let rival_quorum_lists_this_node = conflict
-            .rival_quorum()
+            .membership_of_rival_quorum()
             .is_some_and(|reported| reported.members.contains_key(&self.node));
         rival_quorum_lists_this_node
             || conflict.rivals.iter().any(|(node, rival)| {
@@ -180,8 +186,8 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// A contradicting entry that is uncommitted normally proves a conflict only if it is in a leader's log. If this function returns
-    /// `true`, the caller also counts such an entry in the log that would win an election between the two replicas. Otherwise:
+    /// A comparison of two summaries normally ignores uncommitted entries, except those of a leader. In a leaderless conflict, it
+    /// treats the replica that would win an election between the two as a leader. Otherwise:
     ///
     /// 1. A leader discovers that it lacks a replica's committed entries, and steps down.
     /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
@@ -194,18 +200,16 @@ impl Group {
         self.is_rival(sender) && self.leader.is_none() && !theirs.leads
     }
 
-    /// Whether the sender remains a rival because of an earlier append that contradicted a committed entry. The summaries may not
-    /// show such a conflict.
+    /// Whether the sender remains a rival although its summary (`theirs`) shows no conflict.
     ///
-    /// The sender remains a rival while it is in the term of that append. In later terms, it remains one while it does not lead,
-    /// still has the contradicting entry, and has a log that would win this replica's vote.
+    /// That concerns a rival that led in some term T, and sent an append that contradicted a committed entry of this replica. It
+    /// remains a rival while it is in term T. After that, it remains one if all of these hold:
     ///
-    /// The rival is assumed to have lost the contradicting entry in only two cases:
+    /// - It does not lead.
+    /// - Its log would win this replica's vote, because this replica's log ends before term T.
+    /// - It may still have the contradicting entry: its log ends in term T, or ends later but has a lower commit index than this one.
     ///
-    /// - Its log ends in an earlier term than that of the append.
-    /// - Its log ends in a later term, and it has committed as much as this replica.
-    ///
-    /// A later term alone is not enough. Otherwise:
+    /// A log that ends after term T does not by itself show that the contradicting entry is gone. If it were taken as proof:
     ///
     /// 1. Two rivals lead in turn.
     /// 2. Each appends an entry of a later term to the other's log.
@@ -215,15 +219,15 @@ impl Group {
         sender: Sender,
         theirs: &HistorySummary,
     ) -> bool {
-        let Some(term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
+        let Some(append_term) = self.rival(sender).and_then(|rival| rival.contradicted_in) else {
             return false;
         };
-        // `theirs.commit` is the index and term of the rival's last committed entry.
-        let is_behind = theirs.commit.0 < self.log.commit();
-        let still_has_entry =
-            theirs.last_term() == term || (theirs.last_term() > term && is_behind);
-        let would_win = !theirs.leads && self.log.last_term() < term;
-        term == sender.term || (still_has_entry && would_win)
+        let (their_commit_index, _) = theirs.commit;
+        let has_committed_less = their_commit_index < self.log.commit();
+        let may_still_have_entry = theirs.last_term() == append_term
+            || (theirs.last_term() > append_term && has_committed_less);
+        let would_win = !theirs.leads && self.log.last_term() < append_term;
+        append_term == sender.term || (may_still_have_entry && would_win)
     }
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
@@ -251,7 +255,7 @@ impl Group {
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
-        // Any earlier result for this node is void now, as are its messages that wait for a comparison of the summaries.
+        // The node may have passed an earlier check of its history. That result is discarded, with the messages that wait for a check.
         self.discard_history_checks(sender.node);
         let must_step_down = self.yields_to_other_history() && !matches!(self.role, Role::Follower);
         if must_step_down || self.leader == Some(sender.node) {
@@ -333,8 +337,9 @@ impl Group {
         if self.log.term(searched_index) != Some(searched_term) {
             conflict.searched_up_to = Default::default(); // The searched entries were replaced or compacted.
         }
-        let (next, last) = (conflict.searched_up_to.0.next(), self.log.last());
-        conflict.has_data = self.log.first() > Index(1);
+        let (resume_after, _) = conflict.searched_up_to;
+        let (next, last) = (resume_after.next(), self.log.last());
+        conflict.has_data = self.log.first() > Index(1); // The log has been compacted.
         if conflict.has_data || next > last || self.leader.is_some() {
             return;
         }

@@ -16,8 +16,9 @@
 //! after that point halts at the first command of the new format.
 //!
 //! A group also records its **founding format**: the format of the nodes that created it. A new release can thus treat new groups
-//! differently. The group's format and its founding format are **packed** into one `u32`, with the founding format in the upper 16
-//! bits. Earlier releases preserve those bits. An announcement is packed in the same way.
+//! differently. The founding format has no field of its own. It is **packed** into the upper 16 bits of the `u32` that holds the
+//! group's format, where earlier releases preserve it. An announcement is packed too: it has the node's format in the lower bits, and
+//! the founding format that the announcing replica knows in the upper bits.
 
 use std::collections::BTreeMap;
 
@@ -41,16 +42,22 @@ fn pack(format: u32, founded_in: u32) -> u32 {
 }
 
 /// Reverses [`pack`], and returns `(format, founded_in)`.
-fn unpack(number: u32) -> (u32, u32) {
-    (number % (1 << FORMAT_BITS), number >> FORMAT_BITS)
+fn unpack(packed: u32) -> (u32, u32) {
+    (packed % (1 << FORMAT_BITS), packed >> FORMAT_BITS)
+}
+
+/// Returns the format in a packed number, without the founding format.
+fn unpack_format(packed: u32) -> u32 {
+    let (format, _) = unpack(packed);
+    format
 }
 
 /// The command formats of a group and of its members. A format is the version number of the state machine's commands.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
-    /// The group's format, packed with [`Self::founded_in`]. Zero means [`FIRST_FORMAT`].
+    /// The group's format and its founding format, packed. A group's format of zero means [`FIRST_FORMAT`].
     pub(in crate::raft) group_format: u32,
-    /// The newest format that each member supports. Members with only [`FIRST_FORMAT`] are omitted.
+    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
     /// Checksums of the group's initial members. This field is unrelated to formats. It belongs in [`Membership`], which contains this
     /// struct, but a new private field there would break the public API.
@@ -74,18 +81,19 @@ impl Formats {
     ///
     /// Initial members with different formats agree on the lowest one, once each has announced its own.
     pub fn founded_in(&self) -> u32 {
-        unpack(self.group_format).1
+        let (_, founded_in) = unpack(self.group_format);
+        founded_in
     }
 
-    /// Returns the newest format that proposals may use.
+    /// Returns the group's format: the newest one that proposals may use.
     pub fn in_force(&self) -> u32 {
-        unpack(self.group_format).0.max(FIRST_FORMAT)
+        unpack_format(self.group_format).max(FIRST_FORMAT)
     }
 
     /// Returns the newest format that this member has announced, or [`FIRST_FORMAT`] if it has announced none.
     pub fn of(&self, node: NodeId) -> u32 {
         let known = self.known.get(&node);
-        known.map_or(FIRST_FORMAT, |&number| unpack(number).0)
+        known.map_or(FIRST_FORMAT, |&packed| unpack_format(packed))
     }
 
     /// Returns the formats after the announcements in `reported`, which maps each announcing node to its packed number.
@@ -96,7 +104,7 @@ impl Formats {
         data_members: impl Iterator<Item = NodeId>,
     ) -> Self {
         let format_of = |id| match reported.get(&id) {
-            Some(&number) => unpack(number).0,
+            Some(&packed) => unpack_format(packed),
             None => self.of(id),
         };
         let by_member: BTreeMap<NodeId, u32> = data_members.map(|id| (id, format_of(id))).collect();
@@ -107,18 +115,17 @@ impl Formats {
         }
         // The lowest announced founding format is kept. A member that was downgraded to the first format does not know the founding
         // format, so its announcement is skipped.
-        let announcements = reported.values().map(|&number| unpack(number));
+        let announcements = reported.values().map(|&packed| unpack(packed));
         let announcements = announcements.filter(|(format, _)| *format > FIRST_FORMAT);
         let founded_in =
             announcements.fold(founded_in, |lowest, (_, announced)| lowest.min(announced));
-        let group_format = pack(group_format, founded_in);
         let is_above_first_format = |&(_, format): &(NodeId, u32)| format > FIRST_FORMAT;
         let known = by_member
             .into_iter()
             .filter(is_above_first_format)
             .collect();
         Self {
-            group_format,
+            group_format: pack(group_format, founded_in),
             known,
             founders: self.founders,
             history_summary: AttachedSummary::default(),
@@ -164,11 +171,12 @@ impl Group {
         // first. Incarnation 0 means that none will be recorded.
         let is_incarnation_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A replica that rejoins after losing its disk is a learner at first, and does not announce until it has its final role. Its
-        // disk may be lost again before that. The missing announcement then shows that the learner still needs its promotion
-        // (`Group::rejoin_member`).
+        // A replica that rejoins after losing its disk does not announce until it has its final role:
+        // 1. The replica of a former voter is added as a learner.
+        // 2. The node loses its disk again before the promotion.
+        // 3. The group has a learner without an announcement. `Group::rejoin_member` concludes that the node should be a voter.
         let is_rejoining = self.rejoins_as().is_some();
-        // A replica that cannot apply would never see its announcement take effect, and would repeat it forever.
+        // A replica that cannot apply entries would never see its announcement take effect, and would repeat it forever.
         applies_commands && is_incarnation_recorded && !is_rejoining && !self.cannot_apply()
     }
 
@@ -185,11 +193,11 @@ impl Group {
             self.format.retry_ticks -= 1;
             return;
         }
-        let reported = pack(self.format.supported, self.membership.formats.founded_in());
+        let announcement = pack(self.format.supported, self.membership.formats.founded_in());
         // The change alters no member. It only carries the announcement, and is valid only for the current membership.
         let change = ConfChange {
             expected: Some(self.membership.index),
-            formats: BTreeMap::from([(self.node, reported)]),
+            formats: BTreeMap::from([(self.node, announcement)]),
             ..ConfChange::new(Transition::Auto, vec![Change::Update(self.node)])
         };
         if matches!(self.role, Role::Leader(_)) {

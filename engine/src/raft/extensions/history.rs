@@ -16,13 +16,15 @@
 //!    and its messages are ignored ([`super::conflict`]).
 //!
 //! A new leader saves that round trip by sending its summary ahead of its first append. A check is valid for one term and one
-//! connection. A voter checks only some candidates (`Group::needs_check`). Raft's responses need no check, because the peer has
-//! checked this replica before it handled the request.
+//! connection. A voter checks only some candidates (`Group::needs_check`). A response to an append or a vote request needs no check:
+//! its sender has applied these rules to this replica before it handled the request.
 //!
 //! The code uses these further terms:
 //!
 //! - A node's [**incarnation**](super::incarnation) is the random id of its data directory. The membership records it for each member.
 //! - A [**quarantined**](super::quarantine) replica may have lost votes or entries. It neither follows nor votes.
+//! - A **joining** replica has no log yet, and waits for its first snapshot. `is_joining` is true for a quarantined replica too.
+//! - An **export** is a backup of the replica's state. It is written before the replica accepts a peer that it cannot check.
 //! - A summary travels in a **report**, together with the sender's membership. A **removal notice** is a report whose membership
 //!   shows that the receiver is not a member.
 
@@ -50,13 +52,14 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
-    /// The leader's lineage, if it is not adopted yet because this log still ends with entries that the leader will replace.
-    deferred_lineage: Option<Box<Lineage>>,
+    /// The leader's lineage, while this log still ends with entries that the leader will replace. It is adopted after that.
+    lineage_to_adopt: Option<Box<Lineage>>,
     /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
     pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
     nonce: u64,
-    /// The term and the incarnation that the present leader had when it passed its check.
+    /// The term and the incarnation in which the leader that this replica follows has passed its check. Between the check and the
+    /// first message that the replica follows, the result is in `PendingChecks::verified_leader` instead.
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
     pending: Option<Box<PendingChecks>>,
@@ -68,8 +71,9 @@ pub(in crate::raft) struct History {
 
 /// The progress of an export, which is a backup of the replica's state in a file.
 ///
-/// A lineage keeps a limited number of marks, so a peer may have [dropped](HistorySummary::has_dropped_marks_to_check) those that
-/// the check needs. The replica then cannot check that peer, and ignores it until the export is written. Otherwise:
+/// A lineage keeps a limited number of marks, so a peer may have dropped those that the check needs
+/// (`HistorySummary::has_dropped_marks_needed_by`). The replica then ignores that peer until the export is written, and accepts it
+/// unchecked afterwards. Without the export:
 ///
 /// 1. All nodes are started on earlier copies of their disks, and elect so many leaders that the old marks are dropped.
 /// 2. The original disks return one at a time.
@@ -93,10 +97,18 @@ struct PendingChecks {
     deferred: Vec<Incoming>,
     /// The peers whose summaries were requested in this tick, and have not responded.
     requested_peers: Vec<NodeId>,
-    /// A leader that has passed its check and is not followed yet, and its lineage. A leader of an earlier release has none.
-    verified_leader: Option<(Sender, Option<Lineage>)>,
+    /// A leader that has passed its check and is not followed yet.
+    verified_leader: Option<VerifiedLeader>,
     /// Ticks since the last request or summary.
     idle_ticks: u32,
+}
+
+/// A leader that has passed its check.
+#[derive(Debug)]
+struct VerifiedLeader {
+    sender: Sender,
+    /// `None` for a leader of an earlier release, which sends no summary.
+    lineage: Option<Lineage>,
 }
 
 impl History {
@@ -104,7 +116,7 @@ impl History {
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
-            deferred_lineage: None,
+            lineage_to_adopt: None,
             needs_write: false,
             // The nonce is sent in a message field that normally holds a log index. Its top bit is set, unlike that of a real index.
             nonce: mix(mix(seed, incarnation), stored.index.0) | 1 << 63,
@@ -134,12 +146,12 @@ impl History {
     fn set_lineage(&mut self, lineage: Lineage) {
         self.needs_write |= self.lineage != lineage;
         self.lineage = lineage;
-        self.deferred_lineage = None;
+        self.lineage_to_adopt = None;
     }
 
     /// Adopts the leader's lineage, once an append or a snapshot has replaced the end of the log.
     pub(in crate::raft) fn on_tail_replaced(&mut self) {
-        if let Some(lineage) = self.deferred_lineage.take() {
+        if let Some(lineage) = self.lineage_to_adopt.take() {
             self.set_lineage(*lineage);
         }
     }
@@ -265,12 +277,14 @@ impl Group {
         };
         let is_incarnation_recorded =
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
-        // A candidate is checked if the membership has not recorded its incarnation. It is also checked if this replica has skipped
-        // the term of the candidate's last entry: the replica has reached that term, but has no entry of that term or a later one.
-        // The replica may then have refused that term's leader as a rival. Without this check:
+        // A candidate is checked in two cases:
+        // - The membership has not recorded the candidate's incarnation.
+        // - This replica has skipped the term of the candidate's last entry: it has reached that term, but its log ends in an
+        //   earlier one. The replica may have refused that term's leader as a rival.
+        // Without the second case:
         // 1. The replica elects a candidate that lacks its committed entries.
-        // 2. The replica refuses to follow the new leader, which steps down.
-        // 3. The former leader's log now ends with an entry of a newer term, so it wins the next election too.
+        // 2. The replica refuses to follow that candidate, which appends an entry as the leader, and then steps down.
+        // 3. That candidate's log now ends in a newer term, so it wins the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
         // A new replica belongs to no particular history yet, so it has nothing to check.
@@ -287,8 +301,7 @@ impl Group {
                 == Some((leader.term, leader.incarnation));
         let pending = self.history.pending.as_ref();
         let verified_leader = pending.and_then(|pending| pending.verified_leader.as_ref());
-        is_followed
-            || verified_leader.is_some_and(|(verified_leader, _)| *verified_leader == leader)
+        is_followed || verified_leader.is_some_and(|verified| verified.sender == leader)
     }
 
     /// Requests the sender's summary, and defers the message until the summary arrives. Snapshots and large appends are dropped.
@@ -321,7 +334,7 @@ impl Group {
 
     /// Responds to a `HistoryRequest`. If the sender's incarnation is not a member, it gets the summary in a removal notice.
     ///
-    /// A leader adds its match index for the sender, by which the sender detects a rollback of its own disk.
+    /// A leader adds its match index for the sender. If the sender's log is shorter, the sender knows that its disk was rolled back.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let peer = self.progress().find(|(id, _)| *id == sender.node);
         let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
@@ -374,15 +387,15 @@ impl Group {
     fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
         // A recorded incarnation that two replicas have in common shows that they belong to the same group. A removed replica also
         // uses the incarnations in its removal notices, to recognize its group after further membership changes.
-        let reported = self
+        let from_notices = self
             .lifecycle
             .removal_notices()
             .map(|notices| &notices.newest().incarnations);
         let own = &self.membership.incarnations;
         // A replica that joins for the first time has only the membership from the join call, which is no evidence.
-        // `is_joining` is also true for a quarantined replica, whose records do count.
+        // The membership of a quarantined replica does count.
         let has_records = !own.is_empty() && (self.is_quarantined() || !self.is_joining());
-        let recorded_incarnations = own.iter().chain(reported.into_iter().flatten());
+        let recorded_incarnations = own.iter().chain(from_notices.into_iter().flatten());
         let recorded_incarnations = recorded_incarnations.filter(|_| has_records);
         Evidence {
             summary,
@@ -430,10 +443,10 @@ impl Group {
             self.relation(&own, sender, &reported, &theirs)
         };
         let deferred = self.take_deferred(sender);
-        // This replica is an active member of the peer's history if both of these hold:
+        // `is_active_member` says whether the peer's history still uses this replica. Both of these must hold:
         // - The peer's membership lists this replica.
         // - The peer has sent this replica a leader's message, or is already a rival.
-        // The listing alone is not enough. An operator can force a new quorum that excludes this replica (`recovery.rs`). That
+        // The listing alone is not enough. After an operator has forced a new quorum without this replica (`recovery.rs`), that
         // quorum keeps the replica listed for a while, but sends it nothing.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
@@ -498,7 +511,10 @@ impl Group {
         let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
         deferred.retain(|message| !(is_from_candidate(&message.rpc) && would_contradict()));
         if theirs.leads {
-            self.history.touch_pending().verified_leader = Some((sender, Some(theirs.lineage)));
+            self.history.touch_pending().verified_leader = Some(VerifiedLeader {
+                sender,
+                lineage: Some(theirs.lineage),
+            });
         }
         self.handle_deferred(deferred);
     }
@@ -540,8 +556,8 @@ impl Group {
 
     /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
     ///
-    /// Only a response with the current nonce counts, and a log never shrinks within a term. A delayed or duplicated summary
-    /// therefore causes no false result.
+    /// A delayed or duplicated summary causes no false result. The nonce shows that it was sent since this replica's start, and an
+    /// entry that a leader has seen acknowledged is not removed within that leader's term.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let mark = leader.lineage.mark_of(term);
@@ -566,12 +582,15 @@ impl Group {
             self.send(sender.node, Rpc::MembershipRequest);
             return;
         }
-        self.history.touch_pending().verified_leader = Some((sender, None));
+        self.history.touch_pending().verified_leader = Some(VerifiedLeader {
+            sender,
+            lineage: None,
+        });
         self.handle_deferred(deferred);
     }
 
     /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
-    /// Without that second request:
+    /// With a strict limit of one request per tick:
     ///
     /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
@@ -589,7 +608,7 @@ impl Group {
         }
     }
 
-    /// Handles deferred messages. Those of a current leader are dropped unless that leader has passed its check.
+    /// Handles deferred messages. A message that would make the replica follow an unverified leader is dropped.
     fn handle_deferred(&mut self, deferred: Vec<Incoming>) {
         for Incoming { sender, rpc } in deferred {
             let would_follow = is_from_leader(&rpc) && sender.term >= self.term();
@@ -602,7 +621,8 @@ impl Group {
     /// Adopts the lineage of the leader that the replica now follows, if that leader has just passed its check.
     pub(in crate::raft) fn adopt_history(&mut self, leader: NodeId) {
         let pending = self.history.pending.as_mut();
-        let Some((sender, lineage)) = pending.and_then(|pending| pending.verified_leader.take())
+        let Some(VerifiedLeader { sender, lineage }) =
+            pending.and_then(|pending| pending.verified_leader.take())
         else {
             return;
         };
@@ -616,9 +636,10 @@ impl Group {
         if self.history.export == Export::Done {
             self.history.export = Export::Unneeded;
         }
-        self.history.deferred_lineage = None;
+        self.history.lineage_to_adopt = None;
         let own = &self.history.lineage;
-        // A replica with committed entries keeps its own founding, if it knows one. It keeps its whole lineage if the leader has none.
+        // A replica with committed entries takes the leader's marks, but keeps its own founding if it knows one. It keeps its own
+        // marks too if the leader has sent no lineage. A replica without committed entries keeps nothing.
         let lineage = if self.log.commit() > Index::ZERO {
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
             lineage.founding = own.founding.or(lineage.founding);
@@ -639,7 +660,7 @@ impl Group {
         // 2. The replica is elected, and commits those entries without marks.
         // 3. A replica of a diverged history finds no conflicting mark, and a snapshot overwrites its state.
         if lineage.rules_out(self.log.last(), self.log.last_term()) {
-            self.history.deferred_lineage = Some(Box::new(lineage));
+            self.history.lineage_to_adopt = Some(Box::new(lineage));
         } else {
             self.history.set_lineage(lineage);
         }
@@ -656,7 +677,7 @@ impl Group {
                 .retain(|message| message.sender.node != node);
             pending
                 .verified_leader
-                .take_if(|(sender, _)| sender.node == node);
+                .take_if(|verified| verified.sender.node == node);
         }
     }
 

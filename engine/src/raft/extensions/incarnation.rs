@@ -15,8 +15,8 @@
 //!
 //! # Outdated records
 //!
-//! A lagging replica may still have a node's old incarnation on record after the new one has joined. The replica accepts the new
-//! incarnation in two cases:
+//! A wiped node can join again with its new incarnation. A lagging replica may then still have the old one on record. That replica
+//! accepts the new incarnation in two cases:
 //!
 //! - The node is a leader, and its term is later than the term of the replica's last applied configuration change. Their logs must
 //!   not have diverged ([`super::history`]).
@@ -32,7 +32,8 @@
 //! count. It recovers without an operator:
 //!
 //! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
-//! 2. The member responds with a `RemovalNotice`. This message reports the member's membership, which has the other incarnation.
+//! 2. The member responds with a `RemovalNotice`, which has the member's membership. That membership still lists the node id, but with
+//!    the other incarnation, so the notice tells the replica that it is not the member.
 //! 3. The replica checks that the notice is current ([`super::removal`]), and that the two logs have not diverged. It then stops
 //!    voting and campaigning. A replica of an earlier release ignores the notice, because that membership still lists its node id.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
@@ -77,20 +78,22 @@ impl Identity {
 }
 
 impl Group {
-    /// Returns whether this message is accepted from the sender's incarnation. May also send a removal notice to an uncounted sender.
+    /// Returns whether this message is accepted from the sender's incarnation. The function has two side effects:
     ///
-    /// A leader also remembers the incarnations of responding peers, and enforces them before the group has recorded them.
+    /// - It may send a removal notice to an uncounted sender.
+    /// - A leader remembers the incarnation of a responding peer, and accepts only that one even before the group has recorded it.
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
         rpc: &Rpc,
     ) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
-        let is_other_incarnation = self.membership.has_other_incarnation(from, incarnation);
-        let skips_incarnation_check = match rpc {
+        let is_sender_uncounted = self.membership.has_other_incarnation(from, incarnation);
+        // An exempt message is accepted without a comparison with the known incarnation.
+        let is_exempt = match rpc {
             // A node's own join request must name the same incarnation as the connection on which it arrives.
             Rpc::Join { request, .. } if request.node == from => {
-                if is_other_incarnation {
+                if is_sender_uncounted {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return incarnation == 0 || request.incarnation == incarnation;
@@ -98,21 +101,21 @@ impl Group {
             // This request only asks for a confirmed commit index, and counts towards no quorum. It must be accepted, because a
             // replica that may have lost data needs that index before it accepts a removal notice (`quarantine.rs`).
             Rpc::BarrierRequest { .. } => {
-                if is_other_incarnation {
+                if is_sender_uncounted {
                     self.send_report(from, Rpc::RemovalNotice);
                 }
                 return true;
             }
-            // A leader's messages. If the leader is not the recorded incarnation, the record must be outdated. That is possible only
-            // if the leader's term is later than that of the last applied configuration change, which is at `membership.index`.
+            // A leader that seems uncounted is accepted only if this replica's record may be outdated. The leader's term must then be
+            // later than that of the last applied configuration change, which is at `membership.index`.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
             | Rpc::InstallSnapshot { .. }
             | Rpc::TimeoutNow => {
-                !is_other_incarnation || Some(sender.term) > self.log.term(self.membership.index)
+                !is_sender_uncounted || Some(sender.term) > self.log.term(self.membership.index)
             }
-            // These messages count towards no quorum, so any incarnation may send them. `Join` here is a request for another node.
+            // These messages count towards no quorum, so any incarnation may send them. `Join` here is a forwarded request.
             Rpc::MembershipRequest
             | Rpc::WakeUp
             | Rpc::RemovalNotice(_)
@@ -148,10 +151,10 @@ impl Group {
         );
         // An uncounted sender gets a removal notice for each refused message, and for each periodic one. It thus learns that it is
         // uncounted even if all its messages are accepted.
-        if is_other_incarnation && (is_periodic || !skips_incarnation_check) {
+        if is_sender_uncounted && (is_periodic || !is_exempt) {
             self.send_report(from, Rpc::RemovalNotice);
         }
-        if incarnation == 0 || skips_incarnation_check {
+        if incarnation == 0 || is_exempt {
             return true;
         }
         let known = self.incarnation_of(from);
@@ -284,7 +287,8 @@ impl Membership {
 
 // How a wiped node returns.
 impl Group {
-    /// Returns the newest membership that a peer has reported, if it has another incarnation of this node.
+    /// Returns the newest membership from a removal notice, if it has another incarnation of this node and is not older than the
+    /// applied membership.
     pub(crate) fn report_of_other_incarnation(&self) -> Option<&Membership> {
         let reported = self.lifecycle.removal_notices()?.newest();
         let is_current = reported.index >= self.membership.index;
@@ -298,8 +302,8 @@ impl Group {
     /// enough, because its sender may lack data that the deletion would destroy.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
-        let has_data = self.log.last() > Index::ZERO || self.is_quarantined();
-        if has_data && !self.lifecycle.removal_notices()?.has_quorum() {
+        let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
+        if may_have_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
         // A replica that is already joining keeps the role and address that it has requested.
@@ -310,15 +314,15 @@ impl Group {
         let Some(own_record) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // Index zero means that this replica's membership is the list with which the wiped node was bootstrapped again. If that list
-        // repeats the group's initial members (its founders), this node's address in it may be outdated, so the reported address is
-        // kept. Any other list has the node's current address, which is used instead.
+        // The node normally rejoins at the address that the group has reported. The exception is a wiped node that was bootstrapped
+        // again (index zero) with a member list other than the group's initial one (its founders). Such a list has the node's current
+        // address. A repetition of the initial list proves nothing, because the node may have moved since.
         if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
             member.address = own_record.address.clone();
         }
-        // A joining voter is a learner at first, and announces its supported command format (`formats.rs`) before it is promoted.
-        // If the group has a learner without that announcement, the node has therefore lost its disk while joining. It rejoins as a
-        // voter if its own membership lists it as one.
+        // A node that joins as a voter starts as a learner, and then announces its command format (`formats.rs`). A learner without
+        // that announcement has therefore lost its disk in the middle of a join. It rejoins as a voter if its own membership lists it
+        // as one.
         let missed_promotion = member.role == MemberRole::Learner
             && reported.formats.of(self.node) < self.format.supported;
         if missed_promotion && own_record.role == MemberRole::Voter {
@@ -352,7 +356,7 @@ impl Group {
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
         let election_ticks = self.limits.election_ticks;
         let period = if self.report_of_other_incarnation().is_some() {
-            (election_ticks / 3).max(1)
+            (election_ticks / 3).max(1) // An uncounted replica collects removal notices.
         } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
             UNRECORDED_TIMEOUTS * election_ticks
         } else {

@@ -37,15 +37,18 @@ use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId};
 
-/// Some changes wait for a repeated join request, which shows that its sender still runs. A request counts as a repetition only if
-/// it arrives at least this many ticks after the previous one. Closer requests may be old ones that were delayed together.
+/// The leader adds a witness or removes a wiped member only on a repeated join request, which shows that the sender still runs. A
+/// request counts as a repetition only if it arrives at least this many ticks after the previous one. Closer requests may be old ones
+/// that were delayed together.
 const MIN_REPEAT_TICKS: u64 = 2;
 /// A join request counts as a repetition only if it arrives within this many election timeouts of the previous one.
 const MAX_REPEAT_TIMEOUTS: u32 = 4;
 /// A learner is promoted only if its last round of catching up ([`JoinRound`]) took at most this many election timeouts.
 const MAX_ROUND_TIMEOUTS: u32 = 2;
 
-/// A leader's record of a node's latest join request. Each request begins a round in which a learner catches up (thesis §4.2.1).
+/// A leader's record of a node's latest join request. A *round* is the time from one request to the next.
+///
+/// The record shows whether the next request is a repetition, and whether a learner has caught up within the round (thesis §4.2.1).
 #[derive(Debug, Clone, Copy)]
 pub(in crate::raft) struct JoinRound {
     /// The incarnation that has sent the request.
@@ -62,6 +65,7 @@ impl Group {
     /// Handles a `Join` request. A follower forwards it to the leader, unless another member has already forwarded it.
     ///
     /// Messages must reach the joining node before it is a member, so `Effects::learned` passes its address to the transport.
+    /// `lacks_barrier` is set by a witness that has no barrier yet.
     pub(in crate::raft) fn on_join(
         &mut self,
         from: NodeId,
@@ -74,7 +78,7 @@ impl Group {
         let address = request.member.address.clone();
         if matches!(self.role, Role::Leader(_)) {
             self.effects().learned.push((request.node, address));
-            self.note_lacks_barrier(request.node, lacks_barrier);
+            self.update_lacks_barrier(request.node, lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
                 self.send(request.node, Rpc::JoinRefused(reason));
             }
@@ -141,7 +145,8 @@ impl Group {
         }
     }
 
-    /// Returns the next change for a join request, or `None` if no change is needed or due.
+    /// Returns the next change for a join request, or `None` if no change is needed or due. Starts a new round for the node if a
+    /// later change depends on one.
     fn next_join_change(&mut self, request: &JoinRequest) -> Result<Option<Change>, JoinRefusal> {
         let (node, requested) = (request.node, &request.member);
         let mut members = self.membership.members.iter();
@@ -154,7 +159,7 @@ impl Group {
             }
             return Ok(Some(match requested.role {
                 MemberRole::Voter | MemberRole::Learner => {
-                    self.note_join_request(request); // The snapshot transfer is the learner's first round of catching up.
+                    self.start_join_round(request); // The snapshot transfer is the learner's first round of catching up.
                     Change::Learner(node)
                 }
                 MemberRole::Witness if self.note_and_check_repeat(request) => Change::Witness(node),
@@ -164,7 +169,7 @@ impl Group {
         let incarnation = request.incarnation;
         if self.membership.has_other_incarnation(node, incarnation) {
             // The node seems to be wiped. The recorded incarnation is removed only on two conditions:
-            // - The request is repeated. Between two requests, the sender checks that no other process with its node id runs at the
+            // - The request is repeated. That gives the sender time to check that no other process with its node id runs at the
             //   recorded address.
             // - The recorded incarnation does not respond. If it does, the request is a delayed one from an earlier disk.
             let may_remove =
@@ -177,7 +182,7 @@ impl Group {
         }
         match (current.role, requested.role) {
             (MemberRole::Learner, MemberRole::Voter) => {
-                let has_caught_up = self.note_and_check_caught_up(request);
+                let has_caught_up = self.start_round_and_check_caught_up(request);
                 Ok(has_caught_up.then_some(Change::Voter(node)))
             }
             _ => Err(JoinRefusal::OtherRole),
@@ -196,12 +201,12 @@ impl Group {
         peer.is_some_and(|peer| peer.is_heard_since(since))
     }
 
-    /// Records a learner's request, and returns whether the learner has caught up (thesis §4.2.1).
+    /// Starts a learner's next round, and returns whether the learner has caught up in the previous one (thesis §4.2.1).
     ///
     /// The previous request must be recent, and the learner must have all entries that were committed then. A voter that is far
     /// behind would slow down commits.
-    fn note_and_check_caught_up(&mut self, request: &JoinRequest) -> bool {
-        let previous = self.note_join_request(request);
+    fn start_round_and_check_caught_up(&mut self, request: &JoinRequest) -> bool {
+        let previous = self.start_join_round(request);
         let timeout_ticks = u64::from(MAX_ROUND_TIMEOUTS * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -212,7 +217,7 @@ impl Group {
         previous.is_some_and(|round| matched >= round.catch_up_index && is_recent(&round))
     }
 
-    /// Records a join request, and returns whether it repeats a recent one. A repetition shows that the sender still runs.
+    /// Starts a round for the request, and returns whether it repeats a recent one. A repetition shows that the sender still runs.
     ///
     /// A witness counts as a voter as soon as it is added, so it is added only on a repeated request. Otherwise:
     ///
@@ -220,7 +225,7 @@ impl Group {
     /// 2. The application cancels the join, and the witness's replica is deleted.
     /// 3. The request arrives, and the group depends on a voter that does not exist.
     fn note_and_check_repeat(&mut self, request: &JoinRequest) -> bool {
-        let previous = self.note_join_request(request);
+        let previous = self.start_join_round(request);
         let timeout_ticks = u64::from(MAX_REPEAT_TIMEOUTS * self.limits.election_ticks);
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -240,8 +245,9 @@ impl Group {
 
     /// Lets a wiped node's next request count as a repetition, however soon it follows.
     ///
-    /// A wiped node must rejoin all its groups. Once one group has accepted the new incarnation ([`Self::replacing_incarnation`]),
-    /// the leader's event loop calls this for the other groups, which then need not wait for [`MIN_REPEAT_TICKS`].
+    /// A wiped node must rejoin all its groups. Once one group has accepted the new incarnation (`pending_rejoin_incarnation`), the
+    /// event loop calls this function for its other groups. They then need not wait for [`MIN_REPEAT_TICKS`], because their record of
+    /// the previous request is backdated.
     pub(crate) fn skip_rejoin_delay(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
@@ -252,8 +258,8 @@ impl Group {
         }
     }
 
-    /// Records a join request, and returns the record of the previous request from the same incarnation.
-    fn note_join_request(&mut self, request: &JoinRequest) -> Option<JoinRound> {
+    /// Starts a round for the request, and returns the previous round if it belongs to the same incarnation.
+    fn start_join_round(&mut self, request: &JoinRequest) -> Option<JoinRound> {
         let Role::Leader(leader) = &mut self.role else {
             return None;
         };
@@ -268,9 +274,9 @@ impl Group {
         previous.filter(|previous| previous.incarnation == round.incarnation)
     }
 
-    /// Records whether a joining witness still lacks its barrier. At the node's first request there is no record to update yet.
+    /// Records whether a joining witness still lacks its barrier. At the node's first request there is no round to update yet.
     /// That is harmless, because a first request never adds a witness.
-    fn note_lacks_barrier(&mut self, node: NodeId, lacks_barrier: bool) {
+    fn update_lacks_barrier(&mut self, node: NodeId, lacks_barrier: bool) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(round) = leader.join_rounds.get_mut(&node)
         {

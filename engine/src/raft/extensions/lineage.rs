@@ -45,7 +45,10 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
-    /// Whether a log with this mark cannot have an entry with this index and term. Terms in a log never decrease.
+    /// Whether a log with this mark cannot have an entry with this index and term.
+    ///
+    /// Terms in a log never decrease. The entries before `first_index` thus have at most `previous_term`, and all others have at
+    /// least the mark's term.
     fn rules_out(self, index: Index, term: Term) -> bool {
         if index < self.first_index {
             term > self.previous_term
@@ -68,8 +71,10 @@ impl Lineage {
     /// Returns the lineage with only the marks that are known to describe `log`. A follower stores its leader's lineage before it
     /// has all the entries, so some marks may describe entries that it lacks.
     ///
-    /// A mark is kept if the log has the mark's first entry. It is also kept if the term of the last committed entry has a mark and
-    /// is not older, which covers compacted entries.
+    /// A mark is kept in two cases:
+    ///
+    /// - The log has the mark's first entry.
+    /// - The mark is that of the last committed entry's term, or precedes that mark. Its first entry may have been compacted.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
@@ -85,7 +90,7 @@ impl Lineage {
     /// Returns this lineage with the mark of a new leader, whose commit index is `commit`.
     ///
     /// A full lineage normally drops its oldest mark. If the newer half of its marks is uncommitted, it drops the newest instead.
-    /// Otherwise:
+    /// If it always dropped the oldest:
     ///
     /// 1. The group's replicas have two different histories. A replica of one history wins many elections, but commits nothing.
     /// 2. The marks of these terms displace the older marks, which prove that the histories differ.
@@ -93,9 +98,9 @@ impl Lineage {
     pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
-            let is_older_half_committed = marks[MAX_MARKS / 2].first_index <= commit;
+            let is_middle_mark_committed = marks[MAX_MARKS / 2].first_index <= commit;
             let (oldest, newest) = (self.pinned_mark_count(), MAX_MARKS - 1);
-            marks.remove(if is_older_half_committed {
+            marks.remove(if is_middle_mark_committed {
                 oldest
             } else {
                 newest
@@ -178,31 +183,33 @@ pub(crate) struct HistorySummary {
 impl HistorySummary {
     /// Returns the newest term that the sender's log is known to have.
     pub(in crate::raft) fn last_term(&self) -> Term {
+        let (_, commit_term) = self.commit;
         let last_marked_term = self.lineage.marks.last().map(|mark| mark.term);
-        last_marked_term.unwrap_or_default().max(self.commit.1)
+        last_marked_term.unwrap_or_default().max(commit_term)
     }
 
     /// Whether this summary proves that its replica has all entries that `other` knows to be committed. Such a replica can continue
     /// the group without `other`, and no data is lost.
     pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
+        let (own_commit_index, _) = self.commit;
         let (index, term) = other.commit;
         let mark = other.lineage.mark_of(term);
-        self.commit.0 >= index && mark.is_some() && self.lineage.mark_of(term) == mark
+        own_commit_index >= index && mark.is_some() && self.lineage.mark_of(term) == mark
     }
 
     /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
     /// then differ although no mark proves it.
     ///
-    /// The check needs the mark of that entry's term, and the next mark, which shows where the term ends. A missing mark counts as
-    /// dropped only if at least `RETAINED_MARKS / 2` later marks exist. With fewer, the gap comes from a leader of an earlier
-    /// release, which draws no marks.
+    /// The check needs the mark of that entry's term, and the next mark, which shows where the term ends. A mark can also be missing
+    /// because a leader of an earlier release has drawn none. Marks are dropped only from a long lineage, so a missing mark counts as
+    /// dropped only if at least `RETAINED_MARKS / 2` later marks exist.
     pub(in crate::raft) fn has_dropped_marks_to_check(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
-        let later = &marks[marks.partition_point(|mark| mark.term <= term)..];
+        let later_marks = &marks[marks.partition_point(|mark| mark.term <= term)..];
         other.lineage.mark_of(term).is_some()
-            && later.len() >= RETAINED_MARKS / 2
-            && (self.lineage.mark_of(term).is_none() || later[0].previous_term != term)
+            && later_marks.len() >= RETAINED_MARKS / 2
+            && (self.lineage.mark_of(term).is_none() || later_marks[0].previous_term != term)
     }
 
     /// Returns a copy of this summary, with `leads` also set if its log has a newer last term than that of `other`.
@@ -224,6 +231,7 @@ impl HistorySummary {
         let marks = other.lineage.marks.iter();
         let first_entries = marks.map(|mark| (mark.first_index, mark.term));
         let (commit_index, _) = other.commit;
+        // The known committed entries of `other` are the first entry of each marked term, and its last committed entry.
         let mut committed = first_entries
             .filter(|(index, _)| *index <= commit_index)
             .chain([other.commit]);
@@ -233,7 +241,8 @@ impl HistorySummary {
     /// Returns the marks that can prove a conflict: those of committed entries, or all marks if the replica leads.
     fn conclusive_marks(&self) -> impl Iterator<Item = Mark> {
         let marks = self.lineage.marks.iter().copied();
-        marks.filter(|mark| self.leads || mark.first_index <= self.commit.0)
+        let (commit_index, _) = self.commit;
+        marks.filter(move |mark| self.leads || mark.first_index <= commit_index)
     }
 }
 
@@ -266,11 +275,9 @@ impl Evidence<'_> {
     /// Whether the replica belongs to a particular history: it has recorded an incarnation, or has a lineage and a committed entry.
     /// A replica without an established history is new, and may follow any leader.
     pub(in crate::raft) fn has_established_history(&self) -> bool {
-        let HistorySummary {
-            lineage, commit, ..
-        } = self.summary;
+        let (commit_index, _) = self.summary.commit;
         !self.recorded_incarnations.is_empty()
-            || (commit.0 > Index::ZERO && *lineage != Lineage::default())
+            || (commit_index > Index::ZERO && self.summary.lineage != Lineage::default())
     }
 
     /// Compares the two histories.
@@ -279,7 +286,7 @@ impl Evidence<'_> {
         let marks_differ = own.lineage.has_different_mark_for_a_term(&other.lineage);
         if !marks_differ && !self.has_established_history() {
             Relation::Same
-        } else if !self.shares_founding_with(peer) {
+        } else if !self.may_share_founding_with(peer) {
             if marks_differ || peer.has_established_history() || other.contradicts(own) {
                 Relation::FoundedTwice
             } else {
@@ -293,8 +300,9 @@ impl Evidence<'_> {
     }
 
     /// Whether both replicas may stem from the same founding. The random numbers of their foundings decide if both are known.
-    /// Otherwise a common mark or a common incarnation suffices, and so does a lack of evidence.
-    fn shares_founding_with(&self, peer: &Self) -> bool {
+    /// Otherwise a common mark or a common incarnation suffices. The same founding is also assumed if a replica has too little
+    /// evidence: the peer has sent only its membership, or one of the two may be a lagging initial member.
+    fn may_share_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_same_founding(other).unwrap_or_else(|| {
             let marks = &self.quarantined_lineage.unwrap_or(own).marks;
@@ -326,13 +334,14 @@ impl Evidence<'_> {
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // The caller found that a founding number is unknown. If this replica has one, the other lacks it, and its group may date
-        // from an earlier release. This replica's group may then be a later, second founding.
-        let may_be_newer_group =
+        // This function is called only if at least one founding is unknown. If this replica knows its founding, the other replica
+        // therefore does not, and its group may date from an earlier release. If that group has also recorded incarnations, this
+        // replica may belong to a second founding, made later with a newer release.
+        let may_be_second_founding =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()
             && !other.has_other_incarnation(self)
-            && !may_be_newer_group
+            && !may_be_second_founding
     }
 }
 

@@ -26,13 +26,13 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its `election_priority`
-    /// must also be 0, which is the highest priority.
+    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its node must also have
+    /// the highest `election_priority`, which is 0.
     pub(crate) fn should_request_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
             && self.limits.election_priority == 0
-            && self.transferred_away_in == Term::ZERO
+            && !self.has_transferred_leadership()
     }
 
     /// Whether the node is this group's preferred leader.
@@ -41,6 +41,7 @@ impl Group {
     }
 
     /// Forgets that this replica has transferred the leadership away, so that it may request the leadership again.
+    /// `transferred_away_in` holds the term of that transfer, or zero for none.
     pub(crate) fn clear_transfer_record(&mut self) {
         self.transferred_away_in = Term::ZERO;
     }
@@ -95,8 +96,8 @@ impl Group {
         };
         let commit = self.log.commit();
         // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the log as it was
-        // a few ticks ago. For another purpose, the leader samples its last index every `WITNESS_DELAY_TICKS`, and keeps two samples.
-        // This check uses the older one.
+        // a few ticks ago. The leader already samples its last index every `WITNESS_DELAY_TICKS` to pace its appends to witnesses.
+        // This check reuses the older of its two samples.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         let is_caught_up = |peer: &Progress| {
@@ -110,6 +111,7 @@ impl Group {
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
+            // This field marks a transfer for placement, after which this replica may still request the leadership back.
             leader.preferred_transferee = Some(from);
             leader.offered_to = None;
         }

@@ -18,7 +18,7 @@
 //!    `RemovalNotice`.
 //! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! Messages can be lost, so the replica repeats its requests periodically. One such repetition is a *round*.
+//! Messages can be lost, so the replica repeats steps 2 and 3 periodically. One such repetition is a *round*.
 //!
 //! The procedure is safe because the other members commit the removal without this replica. Every later election thus needs the vote
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
@@ -35,24 +35,24 @@ use crate::raft::message::Scope;
 use crate::raft::rpc::{Rpc, Sender};
 use crate::types::{Index, NodeId, Term};
 
-/// The replica repeats the proposal of its removal after this many rounds of membership requests.
+/// The number of rounds between two proposals of the removal, once a removal notice has arrived. Until then, each round has a proposal.
 ///
-/// Without any removal notice, the replica proposes in every round. With notices from less than a quorum, it must still repeat the
-/// proposal: the group may have added the node again since, and no further notice would then arrive.
+/// A notice does not make further proposals unnecessary. The group may have added the node again since that notice, and the notices
+/// would then never reach a quorum.
 const ROUNDS_PER_PROPOSAL: u32 = 4;
 
 /// The state of a quarantined replica.
 #[derive(Debug, Default)]
 pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
-    leader: Option<(Term, NodeId)>,
+    latest_leader: Option<(Term, NodeId)>,
     /// The highest commit index in any barrier response. The proposal of the removal carries this index, and the leader refuses the
     /// proposal if the membership has changed at a later index.
     highest_barrier_index: Index,
     /// The rounds of membership requests so far.
     request_rounds: u32,
     /// The role and address with which a rolled-back replica will rejoin. [`Group::take_rollback`] passes them to the node.
-    rejoin_member: Option<Member>,
+    rejoin_as: Option<Member>,
 }
 
 impl Group {
@@ -66,7 +66,7 @@ impl Group {
         let mut members = reported.members.iter().chain(outgoing);
         let member = members.find(|(id, _)| **id == self.node);
         let quarantine = Quarantine {
-            rejoin_member: member.map(|(_, member)| member.clone()),
+            rejoin_as: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
         // The barrier is not known yet. The nonce identifies the responses to this replica's requests for it.
@@ -80,13 +80,14 @@ impl Group {
 
     /// Returns the role and address with which the replica must rejoin, if it has just detected its rollback.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
-        self.lifecycle.quarantine_mut()?.rejoin_member.take()
+        self.lifecycle.quarantine_mut()?.rejoin_as.take()
     }
 
     /// Whether a removal notice from a peer with this applied index may be outdated.
     ///
-    /// A quarantined replica may have left and rejoined before, and forgotten that. A lagging peer could report that earlier
-    /// removal. The barrier lies after any such rejoin, so the peer must have applied the log up to the barrier.
+    /// The node may have left the group and rejoined it earlier, and a quarantined replica may have forgotten that. A lagging peer
+    /// could then report the earlier removal. The barrier lies after any such rejoin, so a notice counts only if its sender has
+    /// applied the log up to the barrier.
     pub(in crate::raft) fn notice_may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_quarantined() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
@@ -101,10 +102,10 @@ impl Group {
             // Only a leader sends messages of this scope.
             _ if rpc.scope() == Scope::Leader
                 && quarantine
-                    .leader
+                    .latest_leader
                     .is_none_or(|(latest_term, _)| latest_term <= term) =>
             {
-                quarantine.leader = Some((term, from));
+                quarantine.latest_leader = Some((term, from));
                 self.election.leaderless_ticks = 0;
             }
             // Each of these messages includes the sender's membership, which may show that this replica was removed.
@@ -133,11 +134,12 @@ impl Group {
         let Some(&Barrier { nonce, .. }) = self.lifecycle.barrier() else {
             return;
         };
-        let (leader, highest_barrier_index) = (quarantine.leader, quarantine.highest_barrier_index);
+        let latest_leader = quarantine.latest_leader;
+        let highest_barrier_index = quarantine.highest_barrier_index;
         let peers = self.known_peers();
         // The proposal goes to the leader if it has sent a message within two election timeouts, or else to each peer in turn.
         let has_recent_leader = self.election.leaderless_ticks <= 2 * self.limits.election_ticks;
-        let leader = leader
+        let leader = latest_leader
             .filter(|_| has_recent_leader)
             .map(|(_, leader)| leader);
         if self.awaits_barrier() {
@@ -150,10 +152,10 @@ impl Group {
         let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
         let request_rounds = quarantine.request_rounds;
         quarantine.request_rounds += 1;
-        let repeats_proposal = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
+        let is_proposal_round = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
         let notices = self.lifecycle.removal_notices();
         let has_notices = notices.is_some_and(RemovalNotices::has_reports);
-        if repeats_proposal || !has_notices {
+        if is_proposal_round || !has_notices {
             let remove = vec![Change::Remove(self.node)];
             // The leader refuses the proposal if the membership has changed after the `expected` index. Otherwise:
             // 1. A copy of the proposal is delayed in the network.

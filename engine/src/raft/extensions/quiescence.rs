@@ -7,8 +7,8 @@
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
 //!
-//! [`Rpc`] is the internal form of a message, and [`Message`] is its public form. The public names differ: `Rpc::Quiesce` is
-//! `Message::Rest`, and `Limits::rest_ticks` is the length of a quiescence. `Rpc::WakeUp` is a message that wakes its receiver.
+//! Two public names say "rest" for quiescence. `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. `Message::Rest`
+//! is the public form ([`Message`]) of the internal `Rpc::Quiesce` ([`Rpc`]).
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. Lease reads need heartbeats, so they disable it.
@@ -42,8 +42,13 @@
 //!
 //! # Unreachable peers
 //!
-//! A leader regards a peer as **cut off** if a message to it may be lost, and the peer has not responded since. A peer that is cut
-//! off is also **disconnected** until its node connects again.
+//! A leader sees each peer in one of three states:
+//!
+//! | The peer | `is_cut_off` | `is_disconnected` |
+//! |---|---|---|
+//! | Is reachable. | No | No |
+//! | May have missed a message, for example because its connection closed. | Yes | Yes |
+//! | Has connected again since, but has not responded yet. | Yes | No |
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -65,7 +70,8 @@ const NEXT_TICK: u32 = 1;
 pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
-    /// The leader whose last message quiesced this follower. The follower has not heard from that leader since.
+    /// The leader that has quiesced this follower. It stays set when the follower wakes, until that leader sends another message or
+    /// the election timer restarts.
     pub leader: Option<NodeId>,
     /// On a leader, the ticks since the last input that wakes a replica, such as a client's request.
     pub idle_ticks: u32,
@@ -89,7 +95,7 @@ impl Group {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Records the ticks that the caller has skipped. `ticks_left` is the result of [`Self::quiescent_ticks`] minus those ticks.
+    /// Records the ticks that the caller has skipped. `ticks_left` is the result of `skippable_ticks` minus those ticks.
     ///
     /// A leader adds the skipped ticks to its tick count. For a reachable peer, they do not count as time without a response.
     pub(crate) fn advance_quiescence(&mut self, ticks_left: u32) {
@@ -142,10 +148,10 @@ impl Group {
             _ => false,
         };
         if !stays_quiesced {
-            let leader = self
+            let leader_to_wake = self
                 .leader
-                .filter(|&leader| !makes_wake_up_needless(leader, input));
-            self.wake(leader);
+                .filter(|&leader| should_wake_leader(leader, input));
+            self.wake(leader_to_wake);
         }
     }
 
@@ -256,7 +262,7 @@ impl Group {
         let last = self.log.last();
         // `ReadMode::Index` means that reads use ReadIndex, and no leases.
         let is_enabled = self.limits.rest_ticks > 0 && self.limits.reads == ReadMode::Index;
-        let has_no_pending_work = is_enabled
+        let is_enabled_and_idle = is_enabled
             && self.log.applied() == last
             && !self.needs_ticks()
             && !self.configuration.is_joint()
@@ -266,7 +272,7 @@ impl Group {
         // `survivors` is set during a forced recovery from the loss of a quorum.
         let keeps_leadership =
             leader.transferee.is_none() && leader.survivors.is_none() && !leader.is_leaving;
-        if !has_no_pending_work || !keeps_leadership {
+        if !is_enabled_and_idle || !keeps_leadership {
             return false;
         }
         // An up-to-date peer has the whole log, is reachable, and has responded to a heartbeat sent after the group's last activity.
@@ -277,12 +283,12 @@ impl Group {
         };
         // A disconnected voter wakes the group with a pre-vote when it returns. The voter may also be up, and only have missed a
         // message. The leader therefore first sends it heartbeats for an election timeout.
-        let is_idle = self.quiescence.idle_ticks >= self.limits.election_ticks;
-        let is_disconnected = |id, peer: &Progress| {
-            is_idle && peer.is_disconnected() && self.configuration.may_lead(id)
+        let has_waited_for_peers = self.quiescence.idle_ticks >= self.limits.election_ticks;
+        let may_stay_absent = |id, peer: &Progress| {
+            has_waited_for_peers && peer.is_disconnected() && self.configuration.may_lead(id)
         };
-        let allows_quiescence = |(&id, peer)| is_up_to_date(id, peer) || is_disconnected(id, peer);
-        let is_in_quorum = |id| {
+        let allows_quiescence = |(&id, peer)| is_up_to_date(id, peer) || may_stay_absent(id, peer);
+        let counts_for_quorum = |id| {
             Some(
                 id == self.node
                     || leader
@@ -292,7 +298,7 @@ impl Group {
             )
         };
         leader.peers.iter().all(allows_quiescence)
-            && joint_vote(self.configuration.halves(), is_in_quorum) == VoteResult::Won
+            && joint_vote(self.configuration.halves(), counts_for_quorum) == VoteResult::Won
     }
 
     /// Handles the leader's `Quiesce`. `commit` is the leader's commit index, and `ticks` is the length of the quiescence.
@@ -313,13 +319,15 @@ impl Group {
         // The follower commits only as far as its log is known to match the leader's.
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // The follower quiesces only if it has the whole committed log, and requests a snapshot if its state machine needs one.
-        // A halted state machine is one that cannot apply the next entry.
+        // The follower stays awake and responds in three cases:
+        // - Its state machine has lost its data and needs a snapshot. That does not apply if it has halted, and can apply nothing.
+        // - It is not known to have the whole committed log.
+        // - The leader is unconfirmed, or the `Quiesce` is stale.
         if self.log.is_state_missing() && !self.log.is_halted() {
             self.request_snapshot(from);
         } else if commit > commit_limit {
-            let last = self.log.commit();
-            self.acknowledge_up_to(from, last);
+            let own_commit = self.log.commit();
+            self.acknowledge_up_to(from, own_commit);
         } else if is_leader_unconfirmed || is_stale {
             self.send(from, Rpc::WakeUp);
         } else {
@@ -330,15 +338,15 @@ impl Group {
     }
 }
 
-/// Whether a follower that this input wakes need not send a `WakeUp` to its leader.
+/// Whether a follower that this input wakes should send a `WakeUp` to its leader.
 ///
-/// After a `PeerDown` the leader is unreachable. A message from the leader shows that it is awake. The exception is the leader's own
-/// `WakeUp`, which it also sends when it stops leading.
-fn makes_wake_up_needless(leader: NodeId, input: &Input) -> bool {
+/// After a `PeerDown` the leader is unreachable. A message from the leader shows that it is awake, unless that message is a `WakeUp`,
+/// which a leader also sends when it stops leading.
+fn should_wake_leader(leader: NodeId, input: &Input) -> bool {
     match input {
-        Input::Message(envelope) => envelope.from == leader && !envelope.message.is_wake_up_call(),
-        Input::PeerDown(_) => true,
-        _ => false,
+        Input::Message(envelope) => envelope.from != leader || envelope.message.is_wake_up_call(),
+        Input::PeerDown(_) => false,
+        _ => true,
     }
 }
 
@@ -366,7 +374,7 @@ impl Group {
             return;
         };
         // A message from the leader disproves the silence. A message with a higher term is taken as another replica's campaign.
-        let is_asked_to_vote = match input {
+        let is_peer_campaigning = match input {
             Input::Message(envelope) if envelope.from == leader => return,
             Input::Message(envelope) => envelope.term > self.term(),
             _ => false,
@@ -375,13 +383,13 @@ impl Group {
         if self.is_quiesced() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
             return;
         }
-        // The election timer restarts with this replica's delay in the failover order. This also applies if the timer has already
-        // expired once, because the other voters have ignored the pre-vote that the replica sent then.
+        // The election timer restarts with this replica's delay in the failover order. The replica may already have timed out and sent
+        // a pre-vote since it woke. It still takes its turn, because the other voters ignored that pre-vote while they had a leader.
         self.quiescence.leader = None;
         self.election.is_leader_down = self.leader.is_some();
         self.election.elapsed = 0;
         self.election.timeout = self.failover_delay_ticks(leader);
-        if is_asked_to_vote {
+        if is_peer_campaigning {
             self.election.timeout += 1; // A campaign within this tick would split the votes.
         } else if self.election.timeout == NEXT_TICK {
             // This replica is first in the failover order, so it campaigns now.
