@@ -5,6 +5,9 @@
 //! The caller does that work, so a shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
 //! memory are read by another thread ([`Fetch`]). A test can therefore run a shard without any threads.
 //!
+//! The struct `Turn` is the context that all replicas share. Despite its name, it lives as long as the shard. Its field `out` collects
+//! the work that the current turn returns.
+//!
 //! Passing an input to one replica is a **step**. Most steps wait in the **run queue**, which runs each replica's steps together.
 //! A replica is **dirty** if it may have output (**effects**) that the shard must collect at the end of the turn.
 //!
@@ -13,7 +16,7 @@
 //! Committed entries go to the [apply stage](crate::apply), which runs the application's state machine.
 //!
 //! If the log fails, or the state machine fails as a whole, the shard is **fenced**: it stops permanently, and fails all requests.
-//! If the state machine fails for only one group, only that group is **halted**.
+//! `turn.fatal_error` then holds the cause. If the state machine fails for only one group, only that group is **halted**.
 //!
 //! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
@@ -112,7 +115,7 @@ struct BatchInFlight {
     ticket: u64,
     /// The tick in which the batch was submitted to the log.
     queued_at: u64,
-    /// The writes to report to the cores, each with its group and its write number.
+    /// The cores to notify when the batch is durable, as `(group, write number)`. The data to write is not kept here.
     writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     messages: Vec<Envelope>,
@@ -123,7 +126,7 @@ struct BatchInFlight {
     /// Snapshots that the state machine may restore once the batch is durable.
     installs: Vec<(GroupId, Snapshot)>,
     /// Groups that the batch removes from the log.
-    removals: Vec<GroupId>,
+    removed_groups: Vec<GroupId>,
 }
 
 /// The replicas of some of a node's groups, and the event loop that drives them.
@@ -132,7 +135,7 @@ pub struct Shard<P, R> {
     groups: Replicas<P, R>,
     /// The inputs that the replicas have not handled yet.
     queue: RunQueue<P, R>,
-    /// The context that all replicas share. It lives as long as the shard, and includes the output of the current turn (`turn.out`).
+    /// The context that all replicas share.
     turn: Turn<P, R>,
     /// The ticket of the last batch that was submitted to the log.
     ticket: u64,
@@ -140,27 +143,27 @@ pub struct Shard<P, R> {
     in_flight: VecDeque<BatchInFlight>,
     /// An empty batch, kept to reuse its allocations.
     spare_batch: BatchInFlight,
-    /// The first writes of the replicas that this turn has created.
+    /// The first writes of the replicas that this turn has created, each with the callback of its bootstrap call, if any.
     creation_writes: Vec<(GroupWrite, Option<BootstrapReply>)>,
     /// This turn's bootstrap calls for groups that already exist.
     repeated_bootstraps: Vec<BootstrapReply>,
     /// This turn's writes that remove groups from the log.
-    removals: Vec<GroupWrite>,
+    removal_writes: Vec<GroupWrite>,
     /// Replicas that are being deleted.
     removing: BTreeMap<GroupId, PendingRemoval>,
     /// Pending deletions of snapshots that arrived for groups without a replica here.
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
-    /// Empty writes of the previous turn, each with its group and its write number. They had no batch to wait for, so the next turn
-    /// reports them as durable.
+    /// The writes, as `(group, write number)`, that the next turn reports as durable. They were empty, and their turn had no batch that
+    /// they could wait for.
     writes_without_batch: Vec<(GroupId, u64)>,
-    /// Snapshot installations of the previous turn that had no batch to wait for.
+    /// The snapshots that the next turn restores, because their turn had no batch that they could wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
-    /// The group that is moving to another shard.
+    /// The move of a group to another shard, if one is in progress.
     moving: Option<PendingMove<P, R>>,
     /// Groups that have moved away, each with its destination shard.
-    moved: BTreeMap<GroupId, u32>,
+    moved_groups: BTreeMap<GroupId, u32>,
 }
 
 impl<P, R> Shard<P, R> {
@@ -183,14 +186,14 @@ impl<P, R> Shard<P, R> {
             spare_batch: BatchInFlight::default(),
             creation_writes: Vec::new(),
             repeated_bootstraps: Vec::new(),
-            removals: Vec::new(),
+            removal_writes: Vec::new(),
             removing: BTreeMap::new(),
             orphan_snapshots: BTreeMap::new(),
             left_groups: BTreeMap::new(),
             writes_without_batch: Vec::new(),
             installs_without_batch: Vec::new(),
             moving: None,
-            moved: BTreeMap::new(),
+            moved_groups: BTreeMap::new(),
         }
     }
 
@@ -266,14 +269,15 @@ impl<P, R> Shard<P, R> {
         let is_state_missing = raft.log().is_state_missing();
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
-        // The stored metadata shows two activities that the restart may have interrupted. In a rejoin, it has the role and address to
-        // request. In an *export*, the replica is stopped until its data has been saved to a file.
+        // The restart may have interrupted two activities, which the stored metadata records:
+        // - A *rejoin*, in which the node joins its group again after a loss of data. `rejoins_as` is the role and address to request.
+        // - An *export*, in which the replica stays stopped until its data has been saved to a file.
         let rejoins_as = Description::rejoins_as(&stored.meta);
         if Description::is_exporting(&stored.meta) {
             replica.raft.set_rejoins_as(rejoins_as);
             replica.stop_for_export(turn, replica.raft.membership().clone());
         } else if let Some(desired_member) = rejoins_as {
-            replica.resume_rejoin(turn, desired_member);
+            replica.start_or_resume_rejoin(turn, desired_member);
         }
         if is_renewed {
             replica.write_description(turn);
@@ -296,7 +300,7 @@ impl<P, R> Shard<P, R> {
         for (group, snapshot) in std::mem::take(&mut self.installs_without_batch) {
             self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
         }
-        self.change_memberships();
+        self.reconfigure_groups();
         for input in inbox {
             self.route_input(input);
         }
@@ -305,7 +309,7 @@ impl<P, R> Shard<P, R> {
         self.turn.out.wants_turn |= self.can_resume_applying();
         self.evict_entries();
         self.advance_move();
-        self.run_steps(); // queued inputs of a group whose move was cancelled
+        self.run_steps(); // a cancelled move puts its group's waiting inputs into the run queue
         self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // collecting effects has caused another step
         self.turn.out.fetches = self.turn.fetches.take_startable();
         self.turn.out.visits = self.groups.take_lookup_count();
@@ -438,8 +442,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // To balance the leaders, this node offers some of its leaderships to other nodes. It holds back those that `node` has handed
-        // over unrequested. That restriction ends now, because `node` may be restarting.
+        // To balance the leaders, this node offers some of its leaderships to other nodes. It does not offer those that `node` has
+        // transferred to it without a request. They may be offered from now on, because `node` may be restarting.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
@@ -485,7 +489,7 @@ impl<P, R> Shard<P, R> {
             for (group, snapshot) in batch.installs {
                 self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
             }
-            self.on_removals_durable(batch.removals);
+            self.on_removals_durable(batch.removed_groups);
             let replies = batch.replies.into_iter();
             let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
             self.turn.out.answers.extend(responses);
@@ -522,7 +526,7 @@ impl<P, R> Shard<P, R> {
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
         let mut writes = Vec::new();
-        self.take_removals(&mut batch, &mut writes);
+        self.take_removal_writes(&mut batch, &mut writes);
         for (write, reply) in self.creation_writes.drain(..) {
             batch.replies.extend(reply);
             writes.push(write);
@@ -594,18 +598,18 @@ struct MergedWrites {
     all: Vec<GroupWrite>,
     /// The positions in `all` of the *metadata writes*, which create or remove a group, or change its description. A linear search for
     /// each write would take quadratic time after a bootstrap of thousands of groups.
-    with_meta: BTreeMap<GroupId, usize>,
+    meta_positions: BTreeMap<GroupId, usize>,
 }
 
 impl MergedWrites {
     /// Starts with the turn's metadata writes.
-    fn new(with_meta: Vec<GroupWrite>) -> Self {
-        let positions = with_meta.iter().enumerate();
+    fn new(meta_writes: Vec<GroupWrite>) -> Self {
+        let positions = meta_writes.iter().enumerate();
         Self {
-            with_meta: positions
+            meta_positions: positions
                 .map(|(position, write)| (write.group, position))
                 .collect(),
-            all: with_meta,
+            all: meta_writes,
         }
     }
 
@@ -614,7 +618,7 @@ impl MergedWrites {
         if write.is_empty() {
             return;
         }
-        match self.with_meta.get(&write.group) {
+        match self.meta_positions.get(&write.group) {
             Some(&position) => {
                 let meta = write.meta.or(self.all[position].meta.take());
                 self.all[position] = GroupWrite { meta, ..write };

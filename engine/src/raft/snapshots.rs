@@ -39,12 +39,13 @@ impl Group {
         if !peer.recent_active || !peer.snapshot_retry.is_due(leader.ticks) {
             return false;
         }
-        let floor = self.log.state_floor(); // the lowest snapshot index from which this log can continue
-        // `state_missing` is the index that the peer has named, if it has requested a snapshot. Such a peer also needs the current
-        // membership, because an older snapshot may date from before its node was removed and added again.
+        // The peer continues with the entries after the snapshot, so all of those must be in this log.
+        let log_floor = self.log.state_floor();
         let min_index = match peer.state_missing {
-            Some(requested) => requested.max(floor).max(self.membership.index),
-            None => floor,
+            // The peer has requested a snapshot at `requested_index` or later. It also needs the current membership, because an older
+            // snapshot may date from before its node was removed and added again.
+            Some(requested_index) => requested_index.max(log_floor).max(self.membership.index),
+            None => log_floor,
         };
         // The peer would refuse a snapshot whose membership omits it, or disagrees on whether it is a witness. In place of such a
         // snapshot, the leader asks `source` for one that includes the current membership.
@@ -80,7 +81,7 @@ impl Group {
         }
     }
 
-    /// Handles the end of a snapshot transfer. A failure delays the next attempt.
+    /// Handles the end of a snapshot transfer, whether it has succeeded or failed. A failure delays the next attempt.
     pub(super) fn on_snapshot_sent(&mut self, to: NodeId, outcome: SnapshotOutcome) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -101,25 +102,24 @@ impl Group {
     }
 
     /// Requests a snapshot from the leader. The request names the lowest acceptable index.
-    ///
-    /// Index zero in a request tells the leader that the replica is joining and has no log, so a member names at least index 1.
-    /// Only a replica that must still join has a `Barrier`. Its field `entry` is `None` until the group has named the committed index.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
-        let snapshot_request =
-            |from| Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from });
-        let Some(barrier) = self.lifecycle.barrier() else {
-            return self.send(
-                leader,
-                snapshot_request(self.log.state_floor().max(Index(1))),
-            );
+        let snapshot_request = |min_index| {
+            Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from: min_index })
         };
-        if barrier.entry.is_none() {
+        let Some(barrier) = self.lifecycle.barrier() else {
+            // A replica without a barrier has joined already. It names at least index 1, because index zero tells the leader that the
+            // sender is joining and has no log.
+            let min_index = self.log.state_floor().max(Index(1));
+            return self.send(leader, snapshot_request(min_index));
+        };
+        let is_barrier_known = barrier.entry.is_some();
+        if !is_barrier_known {
             return self.request_barrier([leader]);
         }
-        // After declining a snapshot, the replica asks for a newer one. The leader would otherwise send the same one again.
+        // A replica that has declined a snapshot in this term asks for a newer one. The leader would otherwise send the same one again.
         let declined = barrier.declined.filter(|(term, _)| *term == self.term());
-        let from = declined.map_or(Index::ZERO, |(_, index)| index.next());
-        self.send(leader, snapshot_request(from));
+        let min_index = declined.map_or(Index::ZERO, |(_, index)| index.next());
+        self.send(leader, snapshot_request(min_index));
     }
 
     /// Handles a snapshot from the leader (Raft §7, Figure 13).
@@ -138,8 +138,9 @@ impl Group {
         if let Some(barrier) = self.lifecycle.barrier_mut()
             && !barrier.is_covered_by(&snapshot)
         {
-            // The declined snapshot is recorded, so that the next request asks for a newer one.
-            if barrier.entry.is_some() {
+            let is_barrier_known = barrier.entry.is_some();
+            if is_barrier_known {
+                // The snapshot is too old. Recording it makes the next request ask for a newer one.
                 barrier.declined = barrier.declined.max(Some((term, snapshot.index)));
             }
             return self.request_snapshot(from);
@@ -192,7 +193,7 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        self.history.on_tail_replaced(); // copies the leader's record of who wrote the log, which reveals diverged logs
+        self.history.on_tail_replaced(); // adopts the leader's list of the log's past leaders, which reveals diverged logs
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write
         }

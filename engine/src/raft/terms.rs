@@ -49,12 +49,12 @@ impl Group {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
             return;
         }
-        // A replica has stopped if its group continues without it. A replica that runs a quorum recovery ignores all members except
-        // the survivors.
+        // A replica is stopped once its group continues without it, and then ignores all messages. A replica that runs a quorum
+        // recovery ignores all members except the survivors.
         if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
-        // Incarnation 0 means none. The logs are compared only if both nodes have an incarnation.
+        // The logs are compared only if both nodes have an incarnation. The value 0 means that a node has none.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
         // Two kinds of this replica's requests carry a nonce. The decoder needs the nonces to recognise the responses.
         let nonces = Nonces {
@@ -63,13 +63,14 @@ impl Group {
         };
         let Incoming { sender, rpc } = messages::decode(envelope, nonces);
         if has_incarnations {
-            self.check_history(sender, rpc); // calls `on_checked_message` if the check passes
+            self.check_history(sender, rpc); // calls `on_history_checked_message` if the check passes
         } else {
             self.on_checked_message(sender, rpc);
         }
     }
 
-    /// Checks the sender's membership, incarnation and term, and then calls the message's handler.
+    /// Runs the checks that follow the comparison of the logs: the sender's membership, incarnation and term. Then calls the
+    /// message's handler.
     pub(super) fn on_checked_message(&mut self, sender: Sender, rpc: Rpc) {
         let (from, term) = (sender.node, sender.term);
         // A joining or quarantined replica asks for a recent commit index, its *barrier*, before it takes part in the group.
@@ -94,7 +95,8 @@ impl Group {
             tracing::debug!(group = %self.id, %from, "message with a malformed address");
             return;
         }
-        if !self.configuration.contains(from) && self.refuses_non_member(from, term, &rpc) {
+        if !self.configuration.contains(from) && self.intercept_non_member_message(from, term, &rpc)
+        {
             return;
         }
         // A replica that is starting a quorum recovery handles some messages itself during its pre-vote.
@@ -142,6 +144,7 @@ impl Group {
                 self.on_forwarded_conf_change(from, request, *change);
             }
             Rpc::TransferLeadership { to } => self.on_transfer(to),
+            // In each of the next two arms, both messages have the same wire form, so one handler covers both meanings.
             Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
             // Each of these reports the sender's membership, and may include a summary of its log.
@@ -288,9 +291,16 @@ impl Group {
 const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
-    /// Filters a non-member's message, and returns whether it is dropped. A forwarded proposal gets a refusal.
-    pub(super) fn refuses_non_member(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
-        let may_be_member = self.leader == Some(from) || self.may_have_stale_configuration();
+    /// Drops a non-member's message, unless the rules in the module documentation accept it. Returns true if it is dropped.
+    /// A dropped proposal gets a refusal.
+    pub(super) fn intercept_non_member_message(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        rpc: &Rpc,
+    ) -> bool {
+        // The group may have added the sender in a configuration that this replica does not have yet.
+        let may_be_new_member = self.leader == Some(from) || self.may_have_stale_configuration();
         // Each quorum recovery raises the term by a large fixed step, so a term reveals how many recoveries have preceded it.
         let predates_recovery = recovery_count(term) < recovery_count(self.term());
         match rpc {
@@ -304,17 +314,17 @@ impl Group {
             Rpc::TransferLeadership { .. } => {} // dropped: only a member may request a transfer
             Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
             Rpc::Join { request, .. } if request.node != from => {} // dropped: only a member may forward a request
-            Rpc::JoinRefused(_) if !may_be_member => {} // dropped: the sender cannot be the leader
+            Rpc::JoinRefused(_) if !may_be_new_member => {} // dropped: the sender cannot be the leader
             // A member that a quorum recovery has excluded must not learn the current term, so its message is dropped. Otherwise:
             // 1. Other excluded members elect it in a higher term.
             // 2. A survivor restarts and follows it, which mixes two diverged logs.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
             // These messages pass. A message of an older term changes nothing, and its sender learns the current term.
-            _ if may_be_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
+            _ if may_be_new_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
-            // The message is dropped. The sender may still be a valid leader, which pauses its heartbeats when the group is idle. The
-            // `WakeUp` prevents that pause, so that this replica can follow the sender later.
+            // The message is dropped, but its sender may still be a valid leader. The leader of an idle group pauses its heartbeats.
+            // `WakeUp` keeps them coming, so that this replica can follow the sender later (step 3 in the module documentation).
             Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
             _ => {} // dropped: a non-member may not lead or campaign while the configuration is current
         }

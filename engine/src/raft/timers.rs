@@ -134,23 +134,26 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The group id modulo the number of possible leaders (the candidates and the old leader) selects the preferred leader. The
-        // order is derived from the quotient instead, so that it is independent of that choice.
-        let rotation = self.id.0 as usize / (candidates.len() + 1);
-        let first = rotation.checked_rem(candidates.len()).unwrap_or(0);
-        candidates.rotate_left(first);
+        // `group id % possible_leaders` selects the preferred leader. The order uses `group id / possible_leaders`, so that it is
+        // independent of that choice.
+        let possible_leaders = candidates.len() + 1; // including the leader that is down
+        let rotation = self.id.0 as usize / possible_leaders;
+        let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);
+        candidates.rotate_left(first_position);
         let earlier_candidates = candidates.iter().take_while(|&&id| id != self.node);
         // The candidates start a third of an election timeout apart, the first at the next tick.
-        let step = (self.limits.election_ticks / 3).max(1);
-        1 + earlier_candidates.map(|_| step).sum::<u32>()
+        let stagger_ticks = (self.limits.election_ticks / 3).max(1);
+        1 + earlier_candidates.map(|_| stagger_ticks).sum::<u32>()
             + self.limits.election_priority * self.limits.election_ticks
     }
 
     /// Whether the next `ticks` ticks would only advance counters, as on a follower with recent leader contact. The driver may then
     /// deliver them together, which saves CPU time.
     ///
-    /// The last three conditions exclude the periodic work of the extensions: joining or leaving, getting the group to record the id
-    /// of this node's data directory (its incarnation), and announcing the supported version of commands.
+    /// The replica must also have none of this periodic work to do:
+    /// - Joining or leaving the group.
+    /// - Asking the group to record the id of this node's data directory (its incarnation).
+    /// - Announcing the version of commands that this node supports.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
         matches!(self.role, Role::Follower)
             && self.leader.is_some()

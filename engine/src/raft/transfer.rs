@@ -16,9 +16,6 @@ impl Group {
     ///
     /// A leader starts the transfer if `to` may lead, which means that it is a voter and stores the data. A request that names the
     /// leader itself cancels the transfer in progress. Any other request is ignored.
-    ///
-    /// A new transfer restarts `election.elapsed`, which measures its timeout. It also clears `preferred_transferee`, which marks
-    /// a transfer that the group's preferred leader has requested for itself.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
         // An operator may have forced this leader's election after a loss of quorum. The old leader's read lease must end first.
         if self.awaits_lease_end() {
@@ -37,8 +34,9 @@ impl Group {
                 if leader.transferee.replace(to) == Some(to) {
                     return; // this transfer is already in progress
                 }
+                // This field marks a transfer that the transferee itself has requested. `on_leadership_request` sets it after this call.
                 leader.preferred_transferee = None;
-                self.election.elapsed = 0;
+                self.election.elapsed = 0; // on a leader, this counter also times the transfer
                 if peer.matched == last {
                     leader.timeout_now_due = true;
                 } else {
@@ -53,7 +51,7 @@ impl Group {
         }
     }
 
-    /// Sends `TimeoutNow` if it is due, which means that the transferee was found to have the whole log.
+    /// Runs step 3: sends `TimeoutNow`, if the transferee has been found to have the whole log (`timeout_now_due`).
     pub(super) fn send_timeout_now(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;

@@ -32,7 +32,7 @@ impl<P, R> Shard<P, R> {
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
-        // The replica replaces no earlier one, so it has no earlier vote and no `rejoins_as`.
+        // The replica replaces no earlier one, so it inherits no vote, and `rejoins_as` is `None`.
         self.create(group, description, HardState::default(), None, Some(reply));
     }
 
@@ -49,7 +49,7 @@ impl<P, R> Shard<P, R> {
                 .respond(AdminResponse::Bootstrap(reply, Err(error)));
             return;
         }
-        // The replica counts as joining until the snapshot is installed. A witness is a voter without data, so this is none.
+        // The replica counts as joining until the snapshot is installed. It gets data, so it is not a witness (a voter without data).
         let mut description = Description {
             standing: Standing::Joining,
             is_witness: false,
@@ -86,8 +86,8 @@ impl<P, R> Shard<P, R> {
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
         };
-        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has no applied state, and no snapshot
-        // (`newest`) from which its state (`recovered`) or its membership (`is_renewed`) could have come.
+        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. `loaded` describes a replica that has
+        // applied nothing and has no snapshot.
         let loaded = Loaded {
             description,
             applied: Index::ZERO,

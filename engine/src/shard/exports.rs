@@ -13,6 +13,15 @@
 //! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
 //!    It is exported, and then follows its group again.
 //!
+//! The replica's Raft logic (the field `raft`) tracks the cases separately:
+//!
+//! | Cases | After the export, the replica | Until then |
+//! |---|---|---|
+//! | 1 and 2 | is deleted | the phase is `Exporting`, and `membership_after_export()` is `Some` |
+//! | 3 | follows its group | `needs_export()` is true |
+//!
+//! A `Withdrawal` is the reason why a replica with intact data does not serve. `Withdrawal::Kept` means "kept for an export".
+//!
 //! An application that embeds the engine may not support exports. The replica then stays until `Leave` is called in cases 1 and 2,
 //! and continues without an export in case 3.
 
@@ -56,13 +65,12 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true;
     }
 
-    /// Stops the replica, and lists it for export. It is deleted afterwards.
+    /// Stops the replica, and lists it for an export after which it is deleted (cases 1 and 2).
     pub(super) fn stop_for_export(
         &mut self,
         turn: &mut Turn<P, R>,
         reported_membership: Membership,
     ) {
-        // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means "kept for an export".
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
         // An exporting replica applies its uncommitted entries too. The next two lines hold that work back until the replica's
@@ -80,7 +88,7 @@ impl<P, R> Replica<P, R> {
 
     /// Requests the export of a replica that cannot verify its history (case 3), once all committed entries are applied.
     /// The export is skipped if the replica has no usable state, or the application does not support exports.
-    pub(super) fn maybe_request_export(&mut self, turn: &mut Turn<P, R>) {
+    pub(super) fn maybe_export_unverified_replica(&mut self, turn: &mut Turn<P, R>) {
         if !self.raft.needs_export() {
             return;
         }
@@ -96,15 +104,16 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Lets the replica follow its group again, after its export has completed or was skipped.
+    /// Ends case 3: lets the replica follow its group again, after its export has completed or was skipped.
     fn resume_after_export(&mut self, turn: &mut Turn<P, R>) {
         self.raft.on_exported();
-        // `Phase::Exporting` is the phase of cases 1 and 2. A replica that has entered it meanwhile stays listed for that export.
+        // Case 1 or 2 may have begun meanwhile. The replica then stays listed for that second export.
         if self.phase() != Phase::Exporting {
             turn.supervision.pending_exports.lock().remove(&self.group);
         }
         if self.failure().is_none() {
-            self.announce_ready(turn); // a snapshot restore that ended during the export could not announce readiness
+            // A snapshot may have been restored during the export, when the replica could not announce that it is ready.
+            self.announce_ready(turn);
         }
     }
 
@@ -126,10 +135,11 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Stops the replica when a conflict starts, and updates its reported error when the conflict ends. On a node without exports,
-    /// also deletes a replica that waits for its export, once `Leave` has been called.
-    pub(super) fn check_conflict_and_leave(&mut self, turn: &mut Turn<P, R>) {
-        // `membership_after_export` is set only while the replica awaits its export and deletion.
+    /// Checks for three situations, and handles the first that applies:
+    /// - The replica awaits its export and deletion. If the node supports no exports, a waiting `Leave` call deletes the replica.
+    /// - The replica is in conflict. It stops serving.
+    /// - The conflict has ended, but the replica must be deleted and join its group again. That becomes its reason for not serving.
+    pub(super) fn handle_conflict_or_waiting_leave(&mut self, turn: &mut Turn<P, R>) {
         if let Some(reported_membership) = self.raft.membership_after_export() {
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
@@ -141,7 +151,6 @@ impl<P, R> Replica<P, R> {
         } else if self.withdrawal() == Some(Withdrawal::Conflict)
             && self.is_uncounted_or_rejoining()
         {
-            // The conflict has ended, but the replica still cannot serve: it must first be deleted and join its group again.
             self.stop_serving(turn, self.withdrawal_during_rejoin());
         }
     }
@@ -184,7 +193,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Reports that the export of `group` is written. The replica then follows its group again (case 3), or is deleted (cases 1
-    /// and 2). The call has no effect on a replica that does not wait for an export.
+    /// and 2). Despite the name, only those two cases discard it. The call has no effect on a replica that does not wait for an export.
     #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
         self.with_replica(group, |replica, turn| {

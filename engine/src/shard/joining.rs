@@ -4,15 +4,17 @@
 //!
 //! A request goes to the replica's Raft implementation, the **core** (`raft`), as a [`DesiredMembership`]. The core asks the leader.
 //! Meanwhile the callers wait in the replica's `transitions`, which hold the state of its unfinished operations. A new replica is
-//! **joining** until it has received a snapshot of the group's state. `is_joining` is also true for a quarantined replica (below).
+//! **joining** until it has received a snapshot of the group's state.
+//!
+//! A replica that may have lost a vote or an acknowledged entry is **quarantined**. The core's `is_joining` is true for it too.
 //!
 //! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
 //! There are two kinds of rejoin:
 //!
-//! - A **quarantined** replica may have lost a vote or an acknowledged entry, because its log was damaged. It asks to join with its
+//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`super::rejoining`]). The core's `rejoins_as`
+//!   returns the role and address to request, and is `None` outside this kind of rejoin.
+//! - A **rejoin after log damage** replaces a replica that was quarantined because its log was damaged. It requests the replica's
 //!   former role and address.
-//! - An **automatic rejoin** usually replaces an *uncounted* replica, which runs on a different data directory from the one that its
-//!   group has recorded ([`super::rejoining`]). The core's `rejoins_as` returns the role and address for this kind only.
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -32,9 +34,10 @@ pub(super) struct Rejoin {
     desired_member: Member,
     /// Callers that wait for the join, each with the role and address that it requested.
     join_callers: Vec<(Member, JoinReply)>,
-    /// Callers that wait for the node to leave after it has rejoined. This field also tells the kind of rejoin: it is `Some` for
-    /// an automatic rejoin, and `None` after a quarantine.
-    leave_callers: Option<Vec<LeaveReply>>,
+    /// Callers that wait for the node to leave after it has rejoined. Only an automatic rejoin has any.
+    leave_callers: Vec<LeaveReply>,
+    /// True for an automatic rejoin, and false for a rejoin after log damage.
+    is_automatic: bool,
 }
 
 impl Rejoin {
@@ -43,21 +46,22 @@ impl Rejoin {
         Self {
             desired_member,
             join_callers: Vec::new(),
-            leave_callers: Some(Vec::new()),
+            leave_callers: Vec::new(),
+            is_automatic: true,
         }
     }
 
     /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an automatic rejoin stores
     /// them.
     pub(super) fn member_to_store(&self) -> Option<&Member> {
-        self.leave_callers.as_ref().map(|_| &self.desired_member)
+        self.is_automatic.then_some(&self.desired_member)
     }
 
     /// Returns an error response for each waiting caller. Called when a failure of the log has stopped ("fenced") the shard for good.
     pub(super) fn into_failures(self, error: &LogError) -> impl Iterator<Item = AdminResponse> {
         let join = |(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(error.clone())));
         let leave = |reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(error.clone())));
-        let leave_callers = self.leave_callers.into_iter().flatten().map(leave);
+        let leave_callers = self.leave_callers.into_iter().map(leave);
         self.join_callers.into_iter().map(join).chain(leave_callers)
     }
 }
@@ -65,11 +69,14 @@ impl Rejoin {
 impl<P, R> Replica<P, R> {
     /// Takes the rejoin that must follow this replica's deletion, if any.
     pub(super) fn take_rejoin(&mut self) -> Option<Rejoin> {
-        let automatic_rejoin = self.raft.rejoins_as().cloned();
-        let leave_callers = automatic_rejoin
-            .as_ref()
-            .map(|_| std::mem::take(&mut self.transitions().leave_callers));
-        let desired_member = automatic_rejoin.or_else(|| {
+        let rejoins_as = self.raft.rejoins_as().cloned();
+        let is_automatic = rejoins_as.is_some();
+        let leave_callers = if is_automatic {
+            std::mem::take(&mut self.transitions().leave_callers)
+        } else {
+            Vec::new() // the replica's deletion completes these calls
+        };
+        let desired_member = rejoins_as.or_else(|| {
             self.raft
                 .requested_member()
                 .filter(|_| self.raft.is_quarantined())
@@ -79,6 +86,7 @@ impl<P, R> Replica<P, R> {
             desired_member,
             join_callers,
             leave_callers,
+            is_automatic,
         })
     }
 
@@ -128,7 +136,7 @@ impl<P, R> Replica<P, R> {
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
-            // During an automatic rejoin, the caller waits, and the node asks to leave afterwards.
+            // No automatic rejoin is running, so the node asks to leave now. Otherwise it asks when that rejoin has ended.
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
     }
@@ -180,7 +188,8 @@ impl<P, R> Replica<P, R> {
         let Some(transitions) = &mut self.transitions else {
             return;
         };
-        // The core sends only the last caller's request. Once that has succeeded, callers that want another role are refused.
+        // Several callers may wait, but the core sends only the last one's request. `granted_role` is `Some` once that request has
+        // succeeded. The callers that want another role are then refused.
         let last_request = transitions
             .join_callers
             .last()
@@ -320,25 +329,24 @@ impl<P, R> Shard<P, R> {
             desired_member,
             join_callers,
             leave_callers,
+            ..
         } = rejoin;
         let desired_member = join_callers
             .last()
             .map_or(desired_member, |(requested, _)| requested.clone());
         self.with_replica(group, |replica, turn| {
             replica.transitions().join_callers = join_callers;
-            replica.transitions().leave_callers = leave_callers.unwrap_or_default();
+            replica.transitions().leave_callers = leave_callers;
             replica.request_join(turn, desired_member);
         });
     }
 
     /// Handles a request to leave a group.
     pub(super) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
-        if let Some(Rejoin {
-            leave_callers: Some(leave_callers),
-            ..
-        }) = self.pending_rejoin(group)
+        if let Some(rejoin) = self.pending_rejoin(group)
+            && rejoin.is_automatic
         {
-            leave_callers.push(reply);
+            rejoin.leave_callers.push(reply);
             return;
         }
         let turn = &mut self.turn;

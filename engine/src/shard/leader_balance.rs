@@ -21,14 +21,14 @@ use crate::types::{GroupId, NodeId};
 /// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
 const FIXED_POINT_ONE: u64 = 720_720;
 /// A node that could lead fewer groups than this has no limit.
-const MIN_REPLICAS: usize = 10;
+const MIN_LEADABLE_GROUPS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
-/// The maximum number of offers after an *idle round*, in which no group's [`LeadableGroup`] changed. It is low because each offer
+/// The maximum number of offers after a *stable round*, in which no group's [`LeadableGroup`] changed. It is low because each offer
 /// makes an idle group resume its heartbeats.
-const MAX_IDLE_OFFERS: usize = 4;
-/// After this many idle rounds in a row, only one round in this many makes offers.
-const IDLE_ROUNDS: u64 = 16;
+const MAX_OFFERS_WHILE_STABLE: usize = 4;
+/// After this many stable rounds in a row, only one round in this many makes offers.
+const STABLE_ROUNDS_PERIOD: u64 = 16;
 /// The number of rounds for which a leadership that was requested, but not yet received, counts towards the limit.
 const PENDING_REQUEST_ROUNDS: u64 = 2;
 
@@ -36,7 +36,7 @@ const PENDING_REQUEST_ROUNDS: u64 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeadableGroup {
     /// The number of voters that could lead.
-    pub voters: u8,
+    pub possible_leaders: u8,
     /// Whether this node is the group's preferred leader.
     pub is_preferred: bool,
     /// Whether this node leads the group.
@@ -50,8 +50,8 @@ pub(super) struct LeadableGroup {
 #[derive(Debug, Default)]
 pub(super) struct LeaderBalance {
     leadable_groups: BTreeMap<GroupId, LeadableGroup>,
-    /// The node's fair share of leaderships: the sum of `1 / voters` over its groups, scaled by [`FIXED_POINT_ONE`]. With even
-    /// placement, this is the mean over all nodes.
+    /// The node's fair share of leaderships: the sum of `1 / possible_leaders` over its groups, scaled by [`FIXED_POINT_ONE`]. With
+    /// even placement, this is the mean over all nodes.
     fair_share: u64,
     /// The number of groups whose preferred leader is this node.
     preferred_count: usize,
@@ -59,8 +59,8 @@ pub(super) struct LeaderBalance {
     led_count: usize,
     /// The number of groups with [`LeadableGroup::has_transferred_leadership`].
     transferred_away_count: usize,
-    /// Requested leaderships, each with the round of its request.
-    requests: BTreeMap<GroupId, u64>,
+    /// Leaderships that this node has requested but not yet received, each with the round of its request.
+    pending_requests: BTreeMap<GroupId, u64>,
     /// Unrequested leaderships, each with the former leader.
     unrequested: BTreeMap<GroupId, NodeId>,
     /// This round's offers that no shard has taken yet.
@@ -85,49 +85,46 @@ impl LeaderBalance {
         }
         self.last_change_round = self.round;
         if let Some(old) = old {
-            self.fair_share -= FIXED_POINT_ONE / u64::from(old.voters);
+            self.fair_share -= FIXED_POINT_ONE / u64::from(old.possible_leaders);
             self.preferred_count -= usize::from(old.is_preferred);
             self.led_count -= usize::from(old.leads);
             self.transferred_away_count -= usize::from(old.has_transferred_leadership);
         }
         if let Some(leadable) = leadable {
-            self.fair_share += FIXED_POINT_ONE / u64::from(leadable.voters);
+            self.fair_share += FIXED_POINT_ONE / u64::from(leadable.possible_leaders);
             self.preferred_count += usize::from(leadable.is_preferred);
             self.led_count += usize::from(leadable.leads);
             self.transferred_away_count += usize::from(leadable.has_transferred_leadership);
         }
         if leadable.is_some_and(|leadable| leadable.leads) {
-            self.requests.remove(&group);
+            self.pending_requests.remove(&group);
         } else {
             self.unrequested.remove(&group);
         }
     }
 
-    /// Records a request for a group's leadership if the node is below its limit. Returns whether the request may be sent.
-    pub(super) fn record_request_if_below_limit(&mut self, group: GroupId) -> bool {
-        let is_below_limit =
-            self.led_count + self.transferred_away_count + self.requests.len() < self.limit();
-        if is_below_limit {
-            self.requests.insert(group, self.round);
-        }
-        is_below_limit
+    /// Whether the limit leaves room for another leadership.
+    pub(super) fn is_below_limit(&self) -> bool {
+        self.led_count + self.transferred_away_count + self.pending_requests.len() < self.limit()
     }
 
-    /// Records a request for the leadership of a group whose preferred leader is this node. Returns whether it may be sent.
+    /// Whether the limit allows this node to request the leadership of a group whose preferred leader it is.
     ///
-    /// The limit applies to this request only if the node is the preferred leader of more groups than its limit allows. Otherwise
+    /// The limit applies to such a request only if the node is the preferred leader of more groups than its limit allows. Otherwise
     /// the request is always allowed, and the node offers other groups to compensate.
-    pub(super) fn record_preferred_request(&mut self, group: GroupId) -> bool {
-        if self.preferred_count > self.limit() {
-            return self.record_request_if_below_limit(group);
-        }
-        self.requests.insert(group, self.round);
-        true
+    pub(super) fn limit_allows_preferred_request(&self) -> bool {
+        self.preferred_count <= self.limit() || self.is_below_limit()
     }
 
-    /// Records that the leader `from` is transferring a group's leadership to this node.
+    /// Records that this node requests a group's leadership. The request counts towards the limit while it is pending.
+    pub(super) fn record_request(&mut self, group: GroupId) {
+        self.pending_requests.insert(group, self.round);
+    }
+
+    /// Handles a transfer from the leader `from` to this node. The leadership is marked as unrequested if no request is pending.
     pub(super) fn on_transfer(&mut self, group: GroupId, from: NodeId) {
-        if !self.requests.contains_key(&group) && self.leadable_groups.contains_key(&group) {
+        if !self.pending_requests.contains_key(&group) && self.leadable_groups.contains_key(&group)
+        {
             self.unrequested.insert(group, from);
         }
     }
@@ -139,30 +136,33 @@ impl LeaderBalance {
         self.last_change_round = self.round;
     }
 
-    /// Allows offers of this group's unrequested leadership if `is_voter(former_leader)` is false. The caller counts only voters
-    /// that may lead.
-    pub(super) fn allow_offer_unless_voter(
+    /// Allows offers of this group's unrequested leadership if its former leader may no longer lead the group. `may_lead` tests a node
+    /// against the group's current membership.
+    pub(super) fn allow_offer_unless_former_leader_may_lead(
         &mut self,
         group: GroupId,
-        is_voter: impl Fn(NodeId) -> bool,
+        may_lead: impl Fn(NodeId) -> bool,
     ) {
-        if (self.unrequested.get(&group)).is_some_and(|from| !is_voter(*from)) {
+        if (self.unrequested.get(&group)).is_some_and(|former_leader| !may_lead(*former_leader)) {
             self.unrequested.remove(&group);
             self.last_change_round = self.round;
         }
     }
 
-    /// Chooses the next offers, in round-robin order of the groups.
+    /// Starts a round: expires old requests, and chooses the round's offers in round-robin order of the groups.
     pub(super) fn begin_round(&mut self) {
         let max_offers = match self.round - self.last_change_round {
             0 => MAX_OFFERS,
-            idle_rounds if idle_rounds < IDLE_ROUNDS || idle_rounds.is_multiple_of(IDLE_ROUNDS) => {
-                MAX_IDLE_OFFERS
+            stable_rounds
+                if stable_rounds < STABLE_ROUNDS_PERIOD
+                    || stable_rounds.is_multiple_of(STABLE_ROUNDS_PERIOD) =>
+            {
+                MAX_OFFERS_WHILE_STABLE
             }
             _ => 0,
         };
         self.round += 1;
-        self.requests
+        self.pending_requests
             .retain(|_, request_round| self.round - *request_round < PENDING_REQUEST_ROUNDS);
         let limit = self.limit();
         let counted_leaderships = self.led_count.saturating_sub(self.unrequested.len());
@@ -189,7 +189,7 @@ impl LeaderBalance {
 
     /// Returns the limit, which is 25% above the fair share. A nearly balanced cluster thus keeps its preferred leaders.
     fn limit(&self) -> usize {
-        if self.leadable_groups.len() < MIN_REPLICAS {
+        if self.leadable_groups.len() < MIN_LEADABLE_GROUPS {
             return usize::MAX;
         }
         usize::try_from((5 * self.fair_share).div_ceil(4 * FIXED_POINT_ONE)).unwrap_or(usize::MAX)

@@ -9,12 +9,23 @@
 //!   **request** for the leadership. The first request waits for `lead_again_ticks`, and each further one waits twice as long.
 //! - A node above its limit sends other voters **offers** of some leaderships. A voter accepts an offer by sending a request.
 //!
-//! Requests and offers use the same message, `WantLeadership`. It is an offer if the leader sends it, and a request otherwise.
-//! Setting `lead_again_ticks` to 0 disables both.
+//! Setting `lead_again_ticks` to 0 disables both ways.
 //!
 //! A leadership can also arrive **unrequested**, because an operator has moved it, or because the former leader is shutting down or
-//! has a failing disk. The new leader does not offer such a leadership, which could undo the transfer. This restriction ends when the
-//! former leader sends this node a request, or can no longer lead the group.
+//! has a failing disk. The new leader does not offer such a leadership, because that could undo the transfer. It may offer it again
+//! after any of these events:
+//!
+//! - The former leader sends a **notice** that it can lead again.
+//! - The connection to the former leader ends.
+//! - A membership change leaves the former leader unable to lead the group.
+//!
+//! Offers, requests and notices are all the same message, `WantLeadership`:
+//!
+//! | Sender | Meaning |
+//! |---|---|
+//! | The group's leader | An offer |
+//! | The preferred leader, or a voter that has received an offer | A request, which also counts as a notice |
+//! | Any other voter | Only a notice, which causes no transfer |
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -56,10 +67,11 @@ impl<P, R> Replica<P, R> {
     /// Schedules a first leadership request if this replica is the preferred leader but does not lead. Cancels the scheduled request
     /// if it is no longer needed, which also resets the backoff. `turn` is the state that the shard shares with all its replicas.
     pub(super) fn maybe_request_leadership(&mut self, turn: &mut Turn<P, R>) {
-        // A request that is scheduled and still needed keeps its delay. If no request is needed, the call below only cancels.
         let is_scheduled = self.leadership_request_tick != 0;
-        if !is_scheduled || !self.raft.should_request_leadership() {
-            self.schedule_leadership_request(turn, /* attempts */ 0);
+        // A request that is scheduled and still needed keeps its delay.
+        let keeps_request = is_scheduled && self.raft.should_request_leadership();
+        if !keeps_request {
+            self.reschedule_leadership_request(turn, /* attempts */ 0);
         }
     }
 
@@ -67,27 +79,25 @@ impl<P, R> Replica<P, R> {
     pub(super) fn update_leader_balance(&self, turn: &Turn<P, R>) {
         let (node, configuration) = (self.raft.node(), self.raft.configuration());
         // Only the voters that can lead count. A witness votes, but has no data.
-        let voters = configuration
+        let possible_leaders = configuration
             .voters
             .difference(&configuration.witnesses)
             .count();
-        let leadable = (voters > 1 && configuration.may_lead(node)).then(|| LeadableGroup {
-            voters: u8::try_from(voters).unwrap_or(u8::MAX),
-            is_preferred: self.raft.is_preferred(node),
-            leads: self.raft.leader() == Some(node),
-            has_transferred_leadership: self.raft.has_transferred_leadership(),
-        });
+        let leadable =
+            (possible_leaders > 1 && configuration.may_lead(node)).then(|| LeadableGroup {
+                possible_leaders: u8::try_from(possible_leaders).unwrap_or(u8::MAX),
+                is_preferred: self.raft.is_preferred(node),
+                leads: self.raft.leader() == Some(node),
+                has_transferred_leadership: self.raft.has_transferred_leadership(),
+            });
         let mut leader_balance = turn.leader_balance.lock();
         leader_balance.set(self.group, leadable);
-        // An unrequested leadership may be offered again once its former leader can no longer lead the group. The closure tests
-        // whether the former leader still can.
-        leader_balance.allow_offer_unless_voter(self.group, |former_leader| {
-            configuration.may_lead(former_leader)
-        });
+        let may_lead = |former_leader| configuration.may_lead(former_leader);
+        leader_balance.allow_offer_unless_former_leader_may_lead(self.group, may_lead);
     }
 
-    /// Updates the node's [`LeaderBalance`] for an incoming transfer (`TimeoutNow`), request or offer. Accepts an offer if the node
-    /// is below its limit.
+    /// Updates the node's [`LeaderBalance`] for an incoming transfer (`TimeoutNow`), request, notice or offer. Accepts an offer if the
+    /// node is below its limit.
     pub(super) fn on_leadership_message(&mut self, turn: &Turn<P, R>, envelope: &Envelope) {
         let is_transfer = matches!(envelope.message, Message::TimeoutNow);
         if !is_transfer && !matches!(envelope.message, Message::WantLeadership) {
@@ -97,12 +107,12 @@ impl<P, R> Replica<P, R> {
         if is_transfer {
             leader_balance.on_transfer(self.group, envelope.from);
         } else if self.raft.leader() != Some(envelope.from) {
-            // This is a request. Its sender is able to lead again, so the unrequested leaderships that came from it may be offered.
+            // This is a notice or a request. Either shows that the sender can lead again, so the unrequested leaderships that came
+            // from it may be offered.
             leader_balance.allow_offers_from(envelope.from);
-        } else if self.accepts_offers(turn)
-            && leader_balance.record_request_if_below_limit(self.group)
-        {
-            // This is an offer, and the request accepts it.
+        } else if self.accepts_offers(turn) && leader_balance.is_below_limit() {
+            // This is an offer. The replica accepts it by sending a request.
+            leader_balance.record_request(self.group);
             self.raft.request_leadership();
         }
     }
@@ -112,12 +122,12 @@ impl<P, R> Replica<P, R> {
     fn accepts_offers(&self, turn: &Turn<P, R>) -> bool {
         let delay_ticks = u64::from(turn.config.lead_again_ticks);
         let is_balancing_active = delay_ticks > 0 && turn.ticks >= delay_ticks;
-        is_balancing_active && turn.limits.election_priority == 0 && self.can_lead(turn)
+        is_balancing_active && turn.limits.election_priority == 0 && self.is_fit_to_lead(turn)
     }
 
     /// Whether the node and the replica are healthy enough to lead: requests are not suspended, the log accepts new entries
     /// (`Room::Free`), and the replica has neither failed nor is waiting for a snapshot.
-    fn can_lead(&self, turn: &Turn<P, R>) -> bool {
+    fn is_fit_to_lead(&self, turn: &Turn<P, R>) -> bool {
         let is_healthy =
             !turn.leadership_requests.is_suspended && turn.log_space_for(self.group) == Room::Free;
         is_healthy && self.failure().is_none() && !self.awaits_state()
@@ -125,7 +135,7 @@ impl<P, R> Replica<P, R> {
 
     /// Cancels the scheduled request, and schedules a new one if this replica should lead. `attempts` is the number of earlier,
     /// unsuccessful requests.
-    fn schedule_leadership_request(&mut self, turn: &mut Turn<P, R>, attempts: u32) {
+    fn reschedule_leadership_request(&mut self, turn: &mut Turn<P, R>, attempts: u32) {
         let delay = u64::from(turn.config.lead_again_ticks) << attempts.min(MAX_DOUBLINGS);
         self.leadership_request_tick = 0;
         if delay > 0 && self.raft.should_request_leadership() {
@@ -196,18 +206,27 @@ impl<P, R> Shard<P, R> {
             else {
                 continue; // the replica was removed, or its request was rescheduled
             };
-            let may_request = replica.raft.should_request_leadership() && replica.can_lead(turn);
-            if may_request && !turn.leader_balance.lock().record_preferred_request(group) {
-                // The node already leads as many groups as its limit allows. The delay is not doubled for that.
-                replica.schedule_leadership_request(turn, attempts);
-                continue;
+            let may_request =
+                replica.raft.should_request_leadership() && replica.is_fit_to_lead(turn);
+            if may_request {
+                let mut leader_balance = turn.leader_balance.lock();
+                let is_allowed = leader_balance.limit_allows_preferred_request();
+                if is_allowed {
+                    leader_balance.record_request(group);
+                }
+                drop(leader_balance);
+                if !is_allowed {
+                    // The node already leads as many groups as its limit allows. It tries again after the same delay.
+                    replica.reschedule_leadership_request(turn, attempts);
+                    continue;
+                }
             }
-            // The next request is scheduled in advance, and is cancelled if this one succeeds. While the group has no leader, the
-            // delay stays as it is: it does not double, and it must not be reset either. With a reset:
+            // The next request is scheduled in advance, and is cancelled if this one succeeds. Its delay doubles if the group has a
+            // leader, and otherwise stays the same. Resetting the delay in a leaderless group would allow this cycle:
             // 1. This node reaches the leader, but no quorum.
             // 2. The leader transfers the leadership to this node, which loses the election.
             // 3. This node asks the next leader after the shortest delay again, and the cycle never ends.
-            replica.schedule_leadership_request(
+            replica.reschedule_leadership_request(
                 turn,
                 attempts + u32::from(replica.raft.leader().is_some()),
             );
@@ -225,14 +244,13 @@ impl<P, R> Shard<P, R> {
             if replica.raft.has_transferred_leadership()
                 && !replica.raft.is_preferred(turn.config.node)
             {
-                // This node is not the preferred leader, so the request causes no transfer. It only tells the current leader that
-                // this node can lead again, which allows that leader to offer its unrequested leadership.
+                // This node is not the preferred leader, so its message is only a notice.
                 replica.raft.request_leadership();
                 replica.mark_dirty(turn);
             }
             replica.raft.clear_transfer_record();
             replica.update_leader_balance(turn);
-            replica.schedule_leadership_request(turn, /* attempts */ 0);
+            replica.reschedule_leadership_request(turn, /* attempts */ 0);
         }
     }
 }

@@ -32,7 +32,7 @@ use crate::raft::membership::Membership;
 use crate::types::{GroupId, Index, NodeId, Term};
 
 impl<P, R> Shard<P, R> {
-    /// Handles a local request for a membership change. The leader may refuse it.
+    /// Proposes a membership change for a caller on this node. The leader may refuse it.
     pub(super) fn on_change_membership(
         &mut self,
         group: GroupId,
@@ -49,9 +49,9 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Runs step 2 for all groups that reached a change in the previous turn.
-    pub(super) fn change_memberships(&mut self) {
+    pub(super) fn reconfigure_groups(&mut self) {
         for group in std::mem::take(&mut self.turn.groups_to_reconfigure) {
-            self.with_replica(group, Replica::change_membership);
+            self.with_replica(group, Replica::reconfigure);
         }
     }
 }
@@ -130,9 +130,9 @@ impl<P, R> Replica<P, R> {
             self.transitions().held_apply_tasks.get_or_insert_default();
             turn.out.wants_turn = true;
         } else if self.transitions.is_some() {
-            // A caller may wait for a change in these blocks, although they have none. The leader appends an empty command in place
-            // of a change that it refuses.
-            self.refuse_changes(turn, last_index);
+            // The leader appends an empty command in place of a change that it refuses. These blocks contain no change, so a caller
+            // that waits for one of their indexes has been refused.
+            self.fail_refused_changes(turn, last_index);
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         let entries = blocks.iter().map(Block::count).sum();
@@ -172,9 +172,10 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
-    fn change_membership(&mut self, turn: &mut Turn<P, R>) {
-        let old_index = self.raft.membership().index;
-        // The last change that finds this replica a witness. If the replica is none afterwards, that change has ended the role.
+    fn reconfigure(&mut self, turn: &mut Turn<P, R>) {
+        let old_membership_index = self.raft.membership().index;
+        // The index of the last change before which this replica was a witness. If the replica ends up as a member with data, this is
+        // the change that has made it one.
         let mut last_witness_change = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
@@ -199,11 +200,11 @@ impl<P, R> Replica<P, R> {
                 }
             }
         }
-        let was_witness = self.update_witness_flag();
+        let was_witness = self.update_witness_flag(); // true only if the replica has just ceased to be a witness
         self.refuse_reads_as_witness(turn);
-        // For `refuse_changes` below: any entry submitted so far may be the empty command that replaces a refused change.
-        let last_index = self.submitted_index;
-        if self.raft.membership().index == old_index {
+        // All changes up to this index have now been passed to the core. Those that have not taken effect fail at the end.
+        let submitted_index = self.submitted_index;
+        if self.raft.membership().index == old_membership_index {
             self.release_held_apply_tasks(turn);
         } else {
             self.write_description(turn);
@@ -214,7 +215,7 @@ impl<P, R> Replica<P, R> {
         self.mark_dirty(turn); // the core's output is collected at the end of the turn
         self.on_membership_changed(turn);
         self.maybe_request_leadership(turn);
-        self.refuse_changes(turn, last_index);
+        self.fail_refused_changes(turn, submitted_index);
     }
 
     /// Returns the replica's description as the log stores it. It also records two activities that a restart must resume: rejoining
@@ -243,8 +244,8 @@ impl<P, R> Replica<P, R> {
         turn.out.peers.push((self.group, peers));
     }
 
-    /// Fails the changes at indexes up to `last_index` that have not taken effect, because they never will.
-    fn refuse_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
+    /// Fails the callers whose changes have an index up to `last_index`, but have not taken effect. Those changes never will.
+    fn fail_refused_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
         let refused = self.take_changes(last_index, |appended| appended.membership.is_none());
         let refused = refused.into_iter().map(|appended| {
             AdminResponse::Membership(appended.reply, Err(ChangeMembershipError::Refused))

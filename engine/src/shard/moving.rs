@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! 1. Move      The source shard submits no more entries of the group, and sends Detach to its apply stage.
-//! 2. Detached  The apply stage returns the group's apply state. Inputs for the group are queued from now on.
+//!              It queues the group's inputs that may need the apply stage.
+//! 2. Detached  The apply stage returns the group's apply state. All inputs for the group are queued from now on.
 //! 3. Adopt     When the group's last write is durable, the destination gets the replica and the queued inputs.
 //! ```
 //! The move is cancelled if step 3 times out, or if the replica starts work that cannot move, such as a snapshot. The apply state
@@ -41,9 +42,16 @@ pub(super) struct PendingMove<P, R> {
     group: GroupId,
     /// The destination shard.
     to: u32,
-    /// The tick in which the apply stage returned the group's apply state, and that state. Inputs are queued once this is set.
-    apply_state: Option<(u64, ApplyState<P>)>,
+    /// `None` until step 2.
+    detached: Option<DetachedState<P>>,
     queued_inputs: Vec<ShardInput<P, R>>,
+}
+
+/// The apply state that the apply stage has returned in step 2.
+struct DetachedState<P> {
+    apply_state: ApplyState<P>,
+    /// The tick in which it was returned.
+    detached_at: u64,
 }
 
 /// A replica in transit between two shards, with all the state that the source shard had for it.
@@ -51,7 +59,7 @@ pub struct Moved<P, R> {
     replica: Replica<P, R>,
     apply_state: ApplyState<P>,
     /// The tick count of the source shard.
-    ticks: u64,
+    source_tick: u64,
     /// The source shard's counter for numbering its replicas' requests. The destination raises its own counter to this value,
     /// because a replica's request numbers must keep increasing.
     next_request: u64,
@@ -188,7 +196,7 @@ impl<P, R> Shard<P, R> {
             self.moving = Some(PendingMove {
                 group,
                 to,
-                apply_state: None,
+                detached: None,
                 queued_inputs: Vec::new(),
             });
         }
@@ -218,9 +226,14 @@ impl<P, R> Shard<P, R> {
 
     /// Runs step 2: receives a group's apply state from the apply stage.
     pub(super) fn on_detached(&mut self, group: GroupId, apply_state: ApplyState<P>) {
-        let ticks = self.turn.ticks;
+        let detached_at = self.turn.ticks;
         match self.moving.as_mut().filter(|moving| moving.group == group) {
-            Some(moving) => moving.apply_state = Some((ticks, apply_state)),
+            Some(moving) => {
+                moving.detached = Some(DetachedState {
+                    apply_state,
+                    detached_at,
+                });
+            }
             None => self.fail_waiting_proposals(apply_state), // a failure of the log has cancelled the move
         }
     }
@@ -234,20 +247,24 @@ impl<P, R> Shard<P, R> {
 
     /// Completes the move, cancels it, or keeps waiting for the group's last write. Called in each iteration of the loop.
     pub(super) fn advance_move(&mut self) {
-        let Some(mut moving) = self.moving.take_if(|moving| moving.apply_state.is_some()) else {
+        let Some(mut moving) = self.moving.take_if(|moving| moving.detached.is_some()) else {
             return;
         };
-        let Some((detached_at, apply_state)) = moving.apply_state.take() else {
+        let Some(DetachedState {
+            apply_state,
+            detached_at,
+        }) = moving.detached.take()
+        else {
             return;
         };
         let group = moving.group;
-        // A response is sent only when its batch of writes is durable, and that batch may hold only writes of other groups. The
-        // move waits for such responses too. Otherwise this shard could send an acknowledgement after the destination has truncated
-        // the acknowledged entries.
-        let mut unsent = self.in_flight.iter().flat_map(|batch| &batch.messages);
+        // Some messages are held until a batch of log writes is durable, even if the batch has no write of their group. The move
+        // waits until the group's held messages are sent. Otherwise this shard could send an acknowledgement after the destination has
+        // truncated the acknowledged entries.
+        let mut held_messages = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
         let must_wait = turn.scheduled_removals.contains_key(&group)
-            || unsent.any(|envelope| envelope.group == group);
+            || held_messages.any(|envelope| envelope.group == group);
         match self.groups.get_mut(&group) {
             None => self.fail_waiting_proposals(apply_state), // the group was removed
             Some(replica)
@@ -256,7 +273,10 @@ impl<P, R> Shard<P, R> {
                 replica.attach(turn, apply_state); // cancels the move
             }
             Some(replica) if must_wait || replica.raft.has_writes() => {
-                moving.apply_state = Some((detached_at, apply_state));
+                moving.detached = Some(DetachedState {
+                    apply_state,
+                    detached_at,
+                });
                 self.moving = Some(moving);
                 return;
             }
@@ -284,19 +304,19 @@ impl<P, R> Shard<P, R> {
         replica.release_budgets(turn);
         turn.tick_scheduler.remove(group);
         turn.fetches.remove_groups(|other| other == group);
-        let running_transfers = std::mem::take(&mut turn.running_transfers).into_iter();
+        let all_transfers = std::mem::take(&mut turn.running_transfers).into_iter();
         let (running_transfers, others) =
-            running_transfers.partition(|transfer| transfer.group == group);
+            all_transfers.partition(|transfer| transfer.group == group);
         turn.running_transfers = others;
         let moved = Moved {
             replica,
             apply_state,
-            ticks: turn.ticks,
+            source_tick: turn.ticks,
             next_request: turn.next_request,
             running_transfers,
             queued_inputs,
         };
-        self.moved.insert(group, to);
+        self.moved_groups.insert(group, to);
         let adopt = ShardInput::Adopt(Box::new(moved));
         turn.out.for_shards.push((to, adopt));
     }
@@ -306,14 +326,14 @@ impl<P, R> Shard<P, R> {
         let Moved {
             mut replica,
             apply_state,
-            ticks,
+            source_tick,
             next_request,
             running_transfers,
             queued_inputs,
         } = moved;
         let (group, turn) = (replica.group, &mut self.turn);
-        self.moved.remove(&group);
-        replica.rebase_ticks(ticks, turn.ticks);
+        self.moved_groups.remove(&group);
+        replica.rebase_ticks(source_tick, turn.ticks);
         turn.next_request = turn.next_request.max(next_request);
         turn.running_transfers.extend(running_transfers);
         turn.tick_scheduler.add_moved(group);
@@ -336,8 +356,8 @@ impl<P, R> Shard<P, R> {
         let Some(moving) = self.moving.take() else {
             return;
         };
-        if let Some((_, apply_state)) = moving.apply_state {
-            self.fail_waiting_proposals(apply_state);
+        if let Some(detached) = moving.detached {
+            self.fail_waiting_proposals(detached.apply_state);
         }
         for input in moving.queued_inputs {
             self.route_input(input);
@@ -346,7 +366,7 @@ impl<P, R> Shard<P, R> {
 
     /// Handles an input. An input for a moving group is queued instead, and one for a moved group is forwarded.
     pub(super) fn route_input(&mut self, input: ShardInput<P, R>) {
-        if self.moving.is_none() && self.moved.is_empty() {
+        if self.moving.is_none() && self.moved_groups.is_empty() {
             return self.on_input(input); // the usual case
         }
         match input {
@@ -356,7 +376,7 @@ impl<P, R> Shard<P, R> {
                 for envelope in diverted.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `Rest` asks a follower to quiesce. It is not passed on, but declined with `WakeUp`. Otherwise:
+                        // `Rest` asks a follower to quiesce. The shard declines it with `WakeUp`, and does not pass it on. Otherwise:
                         // 1. The leader dies after it has sent `Rest`.
                         // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
                         // 3. The follower suspends its timer, and never notices that its leader is dead.
@@ -372,7 +392,7 @@ impl<P, R> Shard<P, R> {
             }
             ShardInput::Unsent(mut appends) => {
                 // The transport has dropped these appends. The shard that now runs the group must learn that.
-                let has_moved = |unsent: &mut Unsent| self.moved.contains_key(&unsent.group);
+                let has_moved = |unsent: &mut Unsent| self.moved_groups.contains_key(&unsent.group);
                 for unsent in appends.extract_if(.., has_moved).collect::<Vec<_>>() {
                     let group = unsent.group;
                     self.queue_or_forward(group, ShardInput::Unsent(vec![unsent]));
@@ -382,7 +402,7 @@ impl<P, R> Shard<P, R> {
             input => {
                 // An input that may need the apply stage is queued from step 1 on. All others are queued only from step 2 on.
                 let is_diverted = |&group: &GroupId| {
-                    let needs_apply_state = self.is_detached(group) && !is_raft_only(&input);
+                    let needs_apply_state = self.is_group_moving(group) && !is_raft_only(&input);
                     self.must_queue_or_forward(group) || needs_apply_state
                 };
                 match input.group().filter(is_diverted) {
@@ -396,18 +416,18 @@ impl<P, R> Shard<P, R> {
     /// Whether all inputs for the group must be queued (from step 2 on) or forwarded (after step 3).
     fn must_queue_or_forward(&self, group: GroupId) -> bool {
         let is_queuing =
-            |moving: &PendingMove<P, R>| moving.group == group && moving.apply_state.is_some();
-        self.moving.as_ref().is_some_and(is_queuing) || self.moved.contains_key(&group)
+            |moving: &PendingMove<P, R>| moving.group == group && moving.detached.is_some();
+        self.moving.as_ref().is_some_and(is_queuing) || self.moved_groups.contains_key(&group)
     }
 
-    /// Whether the group is moving. Its `Detach` task has then been submitted, although the apply stage may not have run it yet.
-    fn is_detached(&self, group: GroupId) -> bool {
+    /// Whether the group's move has begun (step 1), and has not ended yet.
+    fn is_group_moving(&self, group: GroupId) -> bool {
         let moving = self.moving.as_ref();
         moving.is_some_and(|moving| moving.group == group)
     }
 
     fn queue_or_forward(&mut self, group: GroupId, input: ShardInput<P, R>) {
-        match (&mut self.moving, self.moved.get(&group)) {
+        match (&mut self.moving, self.moved_groups.get(&group)) {
             (Some(moving), _) if moving.group == group => moving.queued_inputs.push(input),
             (_, Some(&to)) => self.turn.out.for_shards.push((to, input)),
             (_, None) => self.on_input(input),

@@ -1,7 +1,8 @@
-//! Repairs a replica whose state (the data of its state machine) is damaged, or whose log cannot be read.
+//! Repairs ("refills") a replica whose state, the data of its state machine, is damaged, or whose log cannot be read.
 //!
-//! The **apply stage**, the worker that applies committed entries, reports when the state machine fails at an entry. The replica
-//! then tries these remedies in order. It goes to the next one if the state machine fails again without getting past that entry.
+//! The **apply stage**, the worker that applies committed entries, **halts** a group when the state machine fails at one of its entries.
+//! It reports the halt, and the replica tries these remedies in order. The replica goes to the next remedy if the state machine fails
+//! again without getting past that entry.
 //! 1. It restores its own snapshot, and replays its log.
 //! 2. It gets a snapshot from a peer.
 //! 3. It waits.
@@ -14,6 +15,9 @@
 //! The repair of an unreadable log entry depends on whether the entry is applied:
 //! - An applied entry is compacted once a snapshot covers it.
 //! - Otherwise the state is restored from a snapshot that covers the entry: the replica's own if possible, or else a peer's.
+//!
+//! Other modules also use `stop_serving`, for a replica whose data is intact but must not be served. Such a stop is a **withdrawal**,
+//! and starts no repair. A `Failure` is the reason for either kind of stop.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -71,15 +75,15 @@ impl Failure {
     }
 }
 
-/// The failure history of a replica.
+/// A replica's current failure, and the progress of its repair.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// The reason why the replica does not serve. It is cleared when the state is repaired.
     current: Option<Failure>,
     /// The index at which the state last failed, and the remedy that was chosen.
     last_attempt: Option<(Index, Remedy)>,
-    /// The rounds of remedies that have failed at that entry.
-    rounds: u32,
+    /// The number of rounds that have not got past the index in `last_attempt`.
+    failed_rounds: u32,
     /// The ticks until the next round, or 0 if none is scheduled.
     pub wait_ticks: u32,
 }
@@ -91,7 +95,8 @@ impl Failures {
 
     /// Returns the ticks to wait before the next round of remedies.
     fn next_wait_ticks<P, R>(&self, turn: &Turn<P, R>) -> u32 {
-        let election_timeouts = FIRST_WAIT_ELECTION_TIMEOUTS << self.rounds.min(MAX_DOUBLINGS);
+        let election_timeouts =
+            FIRST_WAIT_ELECTION_TIMEOUTS << self.failed_rounds.min(MAX_DOUBLINGS);
         turn.config
             .limits
             .election_ticks
@@ -99,7 +104,7 @@ impl Failures {
     }
 
     /// Chooses and records the remedy for a failure at `index`.
-    fn next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
+    fn advance_to_next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
         let remedy = match (error, self.last_attempt) {
             // The data needs a newer release of this program, so no snapshot can help.
             (GroupError::NewerVersion(_), _) => Remedy::Wait,
@@ -110,7 +115,7 @@ impl Failures {
                 }
             }
             (GroupError::Damaged(_), _) => {
-                self.rounds = 0;
+                self.failed_rounds = 0;
                 Remedy::OwnSnapshot
             }
         };
@@ -154,15 +159,16 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the apply stage's report that it has halted this group at `index`.
     ///
-    /// If a snapshot is already replacing the state, the failure concerns the old state, and the group just resumes. No entry is
-    /// submitted to the apply stage before the new state is in place.
+    /// The report is outdated if the replica has meanwhile become a witness (a voter without state), or if it already needs or restores
+    /// a snapshot. The failed state is not used again then, so the halt is just ended. No entry is submitted to the apply stage
+    /// before a new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
-        // A witness is a voter without entry payloads or state. Its report concerns the state from before it became a witness.
-        // `awaits_state` holds while the replica needs a snapshot or restores one.
         if self.is_witness || self.awaits_state() {
             if self.raft.log().is_state_missing() {
-                // The Raft core may be waiting for a snapshot only because an entry is unreadable. That wait would end if a leader
-                // overwrote the entry, so the core must learn that the state has failed too. `None` requests a peer's snapshot.
+                // The Raft core must still learn that the state has failed (`None` requests a peer's snapshot). Otherwise:
+                // 1. The core waits for a snapshot only because an entry is unreadable.
+                // 2. A leader overwrites that entry, which ends the wait.
+                // 3. The replica continues with the failed state.
                 self.step(turn, Input::StateLost(None));
             }
             turn.out.apply.push(ApplyTask::Resume(self.group));
@@ -180,7 +186,7 @@ impl<P, R> Replica<P, R> {
         error: GroupError,
     ) {
         let failures = &mut self.transitions().failures;
-        let remedy = failures.next_remedy(index, &error);
+        let remedy = failures.advance_to_next_remedy(index, &error);
         // Only damage is retried. Data of a newer release stays unusable until this node is upgraded.
         let may_be_transient = matches!(error, GroupError::Damaged(_));
         failures.wait_ticks = if may_be_transient {
@@ -215,13 +221,15 @@ impl<P, R> Replica<P, R> {
         if !self.has_transition(|transitions| transitions.failures.wait_ticks > 0) {
             return;
         }
-        if !(self.raft.log().is_halted() || self.raft.log().is_state_missing()) {
+        // The timer runs while the replica waits in step 3 (`is_halted`), or for a peer's snapshot (`is_state_missing`).
+        let is_waiting = self.raft.log().is_halted() || self.raft.log().is_state_missing();
+        if !is_waiting {
             return; // a snapshot is being restored
         }
         let failures = &mut self.transitions().failures;
         failures.wait_ticks -= 1;
         if failures.wait_ticks == 0 {
-            failures.rounds += 1;
+            failures.failed_rounds += 1;
             failures.wait_ticks = failures.next_wait_ticks(turn);
             failures.last_attempt = failures
                 .last_attempt
@@ -293,7 +301,7 @@ impl<P, R> Replica<P, R> {
         self.is_ready = false;
         let error = failure.to_error();
         self.transitions().failures.current = Some(failure);
-        turn.emit(GroupEvent::Halted { group, error });
+        turn.emit(GroupEvent::Halted { group, error }); // this event reports a withdrawal too
     }
 
     /// Resumes serving if the replica had stopped and its state is usable again.

@@ -12,7 +12,7 @@
 //!
 //! By default, the replica requests the role and address that its group has recorded. The application can name others in a `Join`
 //! call, or a new address in a `Bootstrap` call. The replica's Raft logic (its *core*, the field `raft`) receives the role and address
-//! as a [`DesiredMembership`], and sends the join requests.
+//! as a [`DesiredMembership`], and sends the join requests. The core's `rejoins_as` returns them for as long as the rejoin lasts.
 //!
 //! A replica whose disk was rolled back to an older copy rejoins in the same way. It is **quarantined**: it may have lost votes or
 //! entries, so it counts for no quorum (`raft/extensions/quarantine.rs`).
@@ -62,15 +62,16 @@ impl<P, R> Replica<P, R> {
             let cause = Withdrawal::RolledBack.cause();
             tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
             let desired_member = self.raft.rejoins_as().cloned().unwrap_or(desired_member);
-            self.resume_rejoin(turn, desired_member);
+            self.start_or_resume_rejoin(turn, desired_member);
         }
     }
 
-    /// Continues the rejoin of a new or restored replica, unless it already has the desired role and address.
+    /// Makes the replica stop serving and ask to join as `desired_member`. Called after a rollback, and when a replica is created or
+    /// loaded whose stored metadata names a desired role and address.
     ///
-    /// A restored replica may have completed its rejoin before the restart. The desired role and address stay in its stored metadata
-    /// until the next membership change, so this function is called for such a replica too.
-    pub(super) fn resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
+    /// The call has no effect if the replica already has that role and address. A completed rejoin stays in the stored metadata until
+    /// the next membership change, so a restart can still find it there.
+    pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.is_member_as(&desired_member) {
             return;
         }
@@ -84,11 +85,11 @@ impl<P, R> Replica<P, R> {
         self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
     }
 
-    /// Handles a peer's request to join.
+    /// Handles the leader's side of a rejoin: passes a peer's request to join to the core.
     ///
     /// A leader replaces a peer's incarnation only when the peer repeats its request after a delay. The peer uses that time to check
-    /// that no other process runs with its node id. One check covers all groups, so the delay is skipped if another group has already
-    /// accepted the new incarnation.
+    /// that no other process runs with its node id. One check covers all groups, so the delay is skipped if another group on this
+    /// shard (event loop) has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -99,7 +100,7 @@ impl<P, R> Replica<P, R> {
             self.raft.skip_rejoin_delay(node, incarnation);
         }
         self.step(turn, Input::Message(request));
-        // Record the new incarnation, if this leader is now replacing the former one.
+        // If the core has accepted the new incarnation, the shard's other groups may skip the delay.
         turn.accepted_incarnations
             .extend(self.raft.replacing_incarnation());
     }
@@ -139,7 +140,8 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` is `None` while a replica with data waits for a quorum to confirm that it is uncounted.
+        // `rejoin_member` chooses the role and address for a rejoin that may start now. It returns `None` while a replica with data
+        // waits for a quorum to confirm that it is uncounted.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -178,8 +180,9 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Returns the address at which to look for a *twin*, which is another running process with this node's id, and whether a `Join`
-    /// call is waiting. Returns `None` unless the outgoing `envelope` asks to replace this node's former incarnation.
+    /// Returns `(address, has_join_caller)` if the outgoing `envelope` asks to replace this node's former incarnation:
+    /// - `address` is where to look for a *twin*, which is another running process with this node's id.
+    /// - `has_join_caller` is whether a `Join` call is waiting.
     ///
     /// A rejoin must not replace a twin (`transport/src/twin.rs`):
     /// - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.

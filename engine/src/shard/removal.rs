@@ -1,4 +1,4 @@
-//! Deletes a replica: its log entries, its state and its snapshots.
+//! Deletes a replica: its log entries, its state and its snapshots. *Removal* in this module's names means this local deletion.
 //!
 //! 1. The shard (the event loop that runs the replica) drops the replica from memory, and fails its waiting requests.
 //! 2. The node's write-ahead log, which all groups share, removes the group's entries. It keeps a *record* of the replica: its term,
@@ -41,16 +41,16 @@ pub(super) struct PendingRemoval {
     pub leave_callers: Vec<LeaveReply>,
     /// The rejoin that follows the deletion, if any.
     rejoin: Option<Rejoin>,
-    /// The hard state and the membership that outlive the replica.
+    /// The contents of the replica's record (step 2).
     retained: (HardState, Membership),
     /// Whether the replica was quarantined, which means that its disk may have lost a vote or an entry. It may then have taken part in
     /// its group even if its term is zero.
     was_quarantined: bool,
-    /// Whether the removal from the log is durable.
+    /// Whether the write of step 2 is durable.
     is_durable: bool,
     /// The number of the replica's snapshot tasks (saves and restores) that are still running.
     running_tasks: u32,
-    /// Whether deleting the state has failed. The next startup deletes it.
+    /// Whether step 3 has failed. The next startup then deletes the state, and no rejoin starts before that.
     pub has_deletion_failed: bool,
 }
 
@@ -64,7 +64,8 @@ struct DelayedRejoin {
 /// The pending deletions of a group's orphan snapshots.
 #[derive(Default)]
 pub(super) struct OrphanSnapshots {
-    count: u32,
+    /// The number of deletion tasks that are still running.
+    running_deletions: u32,
     delayed_rejoin: Option<DelayedRejoin>,
 }
 
@@ -168,7 +169,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Stops a replica as an outcast. The caller then exports its data to a file, and calls [`Self::discard`].
+    /// Stops a replica that a quorum recovery has left out (an *outcast*). The caller then exports its data to a file, and calls
+    /// [`Self::discard`].
     #[doc(hidden)]
     pub fn stop_replica_for_export(&mut self, group: GroupId) {
         self.with_replica(group, Replica::stop_as_outcast);
@@ -186,12 +188,12 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // A replica that will rejoin after its export does not count, so that a `Join` call for it is accepted.
-        let rejoins =
+        // The result is false for a replica that will rejoin after its export, so that a `Join` call for it is accepted.
+        let will_rejoin =
             (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
         phase == Some(Phase::Deleting)
-            || (phase == Some(Phase::Exporting) && !rejoins)
+            || (phase == Some(Phase::Exporting) && !will_rejoin)
             || self.turn.supervision.is_outcast(group)
     }
 
@@ -213,7 +215,10 @@ impl<P, R> Shard<P, R> {
         if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
             return;
         }
-        self.orphan_snapshots.entry(group).or_default().count += 1;
+        self.orphan_snapshots
+            .entry(group)
+            .or_default()
+            .running_deletions += 1;
         let task = SnapshotTask::Forget(group);
         self.turn.out.snapshot_tasks.push(task);
     }
@@ -223,8 +228,8 @@ impl<P, R> Shard<P, R> {
         let Some(orphan_snapshots) = self.orphan_snapshots.get_mut(&group) else {
             return;
         };
-        orphan_snapshots.count -= 1;
-        if orphan_snapshots.count > 0 {
+        orphan_snapshots.running_deletions -= 1;
+        if orphan_snapshots.running_deletions > 0 {
             return;
         }
         let orphan_snapshots = self.orphan_snapshots.remove(&group);
@@ -259,8 +264,8 @@ impl<P, R> Shard<P, R> {
     /// Runs step 1, and queues the write of step 2.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
-        // The description is the replica's metadata in the log. A queued write of it would follow the removal in the same batch of log
-        // writes, and make the empty replica a member again.
+        // A queued write of the replica's metadata (its description) is dropped. It would follow the write of step 2 in the same batch,
+        // and make the empty replica a member again.
         self.turn.descriptions.remove(&group);
         // The group no longer counts towards this node's leaderships, and no longer waits for an export.
         self.turn.leader_balance.lock().set(group, None);
@@ -297,7 +302,7 @@ impl<P, R> Shard<P, R> {
             membership: removing.membership().clone(),
         };
         let desired_member = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
-        self.removals.push(GroupWrite {
+        self.removal_writes.push(GroupWrite {
             remove: true,
             meta: needs_record.then(|| description.encode_with_rejoin(desired_member)),
             hard_state: needs_record.then_some(hard_state),
@@ -398,8 +403,8 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
-        // A cancelled join leaves a record too. That record holds the members that the `Join` call named, including this node. The
-        // group never committed that list, so it does not prove that the peer was removed.
+        // A record that lists this node among other members may come from a cancelled join. It then holds the members that the `Join`
+        // call named. The group never committed that list, so it does not prove that the peer was removed.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -442,15 +447,14 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Adds the pending writes of step 2 to the next batch of log writes.
-    pub(super) fn take_removals(
+    pub(super) fn take_removal_writes(
         &mut self,
         batch: &mut BatchInFlight,
         writes: &mut Vec<GroupWrite>,
     ) {
-        let removals = std::mem::take(&mut self.removals);
-        batch
-            .removals
-            .extend(removals.iter().map(|write| write.group));
-        writes.extend(removals);
+        let removal_writes = std::mem::take(&mut self.removal_writes);
+        let groups = removal_writes.iter().map(|write| write.group);
+        batch.removed_groups.extend(groups);
+        writes.extend(removal_writes);
     }
 }

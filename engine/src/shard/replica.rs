@@ -122,7 +122,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's phase, which determines what it may do. If several phases apply, the first one takes precedence.
+    /// The replica's main phase, which determines what it may do. Several phases can apply at once, and this is the first of them.
     pub(super) fn phase(&self) -> Phase {
         self.phases().next().unwrap_or(Phase::Member)
     }
@@ -145,8 +145,8 @@ impl<P, R> Replica<P, R> {
         self.is_witness.then(members)
     }
 
-    /// Whether the state machine waits for a snapshot. It may then lack entries that the log considers applied, so no read is served.
-    /// Otherwise:
+    /// Whether the state machine needs a snapshot or is restoring one. It may then lack entries that the log considers applied, so no
+    /// read is served. Otherwise:
     /// 1. A node restarts without its state, and its snapshot is damaged.
     /// 2. The leader confirms a read at an index that is compacted here.
     /// 3. The read finds no data.
@@ -223,8 +223,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Takes the core's effects at the end of the turn. Log writes go into `writes`, work that must wait until they are durable goes
-    /// into `batch`, and all other effects go into `turn`.
+    /// Distributes the core's effects at the end of the turn. Log writes go into `writes`, work that must wait until they are durable
+    /// goes into `batch`, and all other effects go into `turn`.
     pub(super) fn collect_effects(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -237,7 +237,7 @@ impl<P, R> Replica<P, R> {
         self.release_held_proposals(turn);
         self.start_reads(turn);
         self.rejoin_if_rolled_back(turn); // acts only if the disk was replaced by an older copy
-        let mut effects = self.take_effects(turn);
+        let mut effects = self.take_core_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
         // The description is the replica's metadata in the log, such as its membership. It is written only when it has changed.
@@ -258,7 +258,7 @@ impl<P, R> Replica<P, R> {
             });
         }
         batch.messages.append(&mut effects.send_when_durable);
-        self.on_effects(turn, &mut effects);
+        self.dispatch_effects(turn, &mut effects);
         assert!(
             effects.is_empty(),
             "the next replica gets none of these effects"
@@ -300,7 +300,8 @@ impl<P, R> Replica<P, R> {
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
-        // A membership change that has not been appended yet has no term. It is converted only to get the same response as the others.
+        // A change without a log index is wrapped as an `AppendedChange`, so that its caller also gets the response "unknown outcome".
+        // That response does not use the term.
         let proposed = proposed
             .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();
@@ -329,7 +330,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Takes the core's effects, and updates the replica's share of the shard's memory budgets.
-    fn take_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
+    fn take_core_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
         let held_bytes = self.held_proposals.as_ref().map_or(0, |held| held.bytes);
         let uncommitted = self.raft.uncommitted_bytes() + held_bytes;
         turn.uncommitted_bytes += uncommitted;
@@ -343,8 +344,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // If the group was bootstrapped twice, its logs conflict, and a replica may be deleted only if its log has no client data. The
-        // core searches for such data here. `has_no_client_data` is the predicate for one command.
+        // A replica whose log conflicts with a peer's, as after a second bootstrap, may be deleted only if its log has no client data.
+        // During such a conflict, this call searches the log, and tests each command with `has_no_client_data`.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -370,7 +371,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Handles all effects other than writes.
-    fn on_effects(&mut self, turn: &mut Turn<P, R>, effects: &mut Effects) {
+    fn dispatch_effects(&mut self, turn: &mut Turn<P, R>, effects: &mut Effects) {
         self.queue_messages(turn, &mut effects.send);
         for outcome in effects.proposals.drain(..) {
             self.on_proposal_outcome(turn, outcome);
@@ -409,8 +410,8 @@ impl<P, R> Replica<P, R> {
         // The next three calls do nothing for a healthy member. They handle a wiped disk, a log that conflicts with a peer's, and
         // data that needs an export.
         self.advance_rejoin(turn);
-        self.check_conflict_and_leave(turn);
-        self.maybe_request_export(turn);
+        self.handle_conflict_or_waiting_leave(turn);
+        self.maybe_export_unverified_replica(turn);
         self.respond_to_join_callers(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
