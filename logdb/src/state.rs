@@ -7,6 +7,9 @@
 //!
 //! Each item also updates the in-memory *index* at once. The index maps a group's entries to *spans*: a span is the part of one
 //! block that is neither truncated nor compacted.
+//!
+//! Recovery discards a corrupt last batch, because a crash may have interrupted its write. Each batch's header records which earlier
+//! batches were synced, and so *proves* them durable. Recovery reports the corruption of a proven batch instead of discarding it.
 
 use std::collections::VecDeque;
 use std::io;
@@ -30,7 +33,7 @@ use crate::segment::{self, SegmentId, SegmentTable};
 pub(crate) enum Source {
     Memory(Bytes),
     Segment {
-        bytes: segment::Contents,
+        contents: segment::Contents,
         offset: u64,
     },
 }
@@ -39,6 +42,7 @@ pub(crate) enum Source {
 pub(crate) struct BlockRead {
     pub(crate) first: LogIndex,
     pub(crate) last: LogIndex,
+    /// The block's position in the log, with its lengths and its checksum.
     pub(crate) at: Position,
     pub(crate) source: Source,
 }
@@ -59,11 +63,10 @@ pub(crate) struct State {
     pub(crate) durable: u64,
     /// The oldest segment that the log still needs, according to the newest durable batch header.
     pub(crate) oldest_published: SegmentId,
-    /// The oldest needed segment according to the header before that one. Only segments older than this may be freed, because
-    /// recovery may still discard the newest batch (see the module `compact`).
+    /// The previous value of `oldest_published`, from the second newest durable header. Only segments older than this one may be
+    /// freed: recovery may discard the newest batch, and then needs the segments that its predecessor requires.
     pub(crate) oldest_confirmed: SegmentId,
-    /// Whether the last batch on disk has items. Each header records which earlier batches were synced, and so *proves* them durable.
-    /// The last batch has no such proof yet, so recovery could not tell damage to it from a torn write.
+    /// Whether the last batch on disk still needs a later header as proof of its durability. A batch without items needs none.
     pub(crate) is_tail_unproven: bool,
     /// The write error that has fenced (permanently stopped) the log.
     pub(crate) fenced: Option<Arc<io::Error>>,
@@ -120,12 +123,11 @@ impl State {
         LogError::Fenced(fenced.unwrap_or_else(|| Arc::new(closed())))
     }
 
-    /// Adds the writes of a shard (an engine thread) to the pending batches and the index. `batch` is the shard's list of writes, and
-    /// not a batch of the log. When the writes are durable, the log's observer is told `batch.ticket`, the shard's number for them.
-    pub(crate) fn append(&mut self, batch: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
-        self.append_writes(&batch.writes, packed, batch_bytes);
-        let pending = self.make_pending(0, u64::MAX); // the last batch, whatever its size
-        pending.acknowledge(batch.shard, batch.ticket);
+    /// Adds the writes of a shard (an engine thread) to the pending batches and the index. When the writes are durable, the engine
+    /// is notified with `request.ticket`, the shard's number for them.
+    pub(crate) fn append(&mut self, request: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
+        self.append_writes(&request.writes, packed, batch_bytes);
+        self.open_batch().acknowledge(request.shard, request.ticket);
     }
 
     /// Adds the writes of a caller that waits for them. Returns the sequence number of the batch that makes all of them durable.
@@ -136,13 +138,13 @@ impl State {
         batch_bytes: u64,
     ) -> u64 {
         self.append_writes(writes, packed, batch_bytes);
-        let pending = self.make_pending(0, u64::MAX); // the last batch, whatever its size
+        let pending = self.open_batch();
         pending.appends += 1;
         pending.sequence
     }
 
     /// Adds writes to the pending batches and the index. `packed` holds the stored form of all their blocks if compression is on,
-    /// and is empty otherwise.
+    /// and is empty otherwise. `batch_bytes` is the size limit of a batch.
     fn append_writes(&mut self, writes: &[GroupWrite], packed: Vec<Packed>, batch_bytes: u64) {
         let mut packed = packed.into_iter();
         for (nth, write) in writes.iter().enumerate() {
@@ -156,11 +158,16 @@ impl State {
         }
     }
 
+    /// Returns the last pending batch, whatever its size. Starts a new batch if there is none, or if the writer has closed the last one.
+    pub(crate) fn open_batch(&mut self) -> &mut PendingBatch {
+        self.make_pending(/* more */ 0, /* batch_bytes */ u64::MAX)
+    }
+
     /// Returns the pending batch that takes the next `more` bytes. Starts a new batch if the last one is closed, or has items and
-    /// would grow beyond `batch_bytes`. The caller asks once for a group's whole write, which must be in one batch to be atomic.
+    /// would grow beyond `batch_bytes`. `more` must cover a group's whole write, which is atomic only within one batch.
     pub(crate) fn make_pending(&mut self, more: u64, batch_bytes: u64) -> &mut PendingBatch {
-        let is_small = |p: &PendingBatch| !p.has_items() || p.bytes() + more <= batch_bytes;
-        let fits = |p: &PendingBatch| !p.is_closed && is_small(p);
+        let has_room = |p: &PendingBatch| !p.has_items() || p.bytes() + more <= batch_bytes;
+        let fits = |p: &PendingBatch| !p.is_closed && has_room(p);
         if !self.pending.back().is_some_and(fits) {
             let buffer = self.cache.take_buffer();
             let batch = PendingBatch::new(
@@ -185,13 +192,9 @@ impl State {
         }
         if let Some((index, term)) = write.restart_after {
             // A snapshot replaces the log: all entries are removed, and the log continues after `index`.
-            // `compacted` is the index and the term of the last compacted entry.
-            let first = self.index.group(group).map(|g| g.state.compacted.0.next());
-            self.push(
-                group,
-                &Item::TruncateFrom(first.unwrap_or(LogIndex(1))),
-                None,
-            );
+            let stored = self.index.group(group);
+            let first = stored.map_or(LogIndex(1), |g| last_compacted(g).next());
+            self.push(group, &Item::TruncateFrom(first), None);
             self.push(group, &Item::CompactTo { index, term }, None);
         }
         if let Some(index) = write.compact_to {
@@ -215,7 +218,7 @@ impl State {
     fn push_compact(&mut self, group: GroupId, index: LogIndex) {
         let stored = self.index.group(group);
         let term = stored.map(|g| g.term_of(index)).unwrap_or_default();
-        if stored.is_none_or(|g| g.state.compacted.0 < index) {
+        if stored.is_none_or(|g| last_compacted(g) < index) {
             self.push(group, &Item::CompactTo { index, term }, None);
         }
     }
@@ -224,7 +227,7 @@ impl State {
     fn push_block(&mut self, group: GroupId, item: BlockItem, bytes: &Bytes) {
         let stored = self.index.group(group);
         let last = stored.map(Group::last).unwrap_or_default();
-        let compacted = stored.map(|g| g.state.compacted.0).unwrap_or_default();
+        let compacted = stored.map(last_compacted).unwrap_or_default();
         let first = item.first;
         assert!(
             compacted < first && first <= last.next(),
@@ -233,7 +236,7 @@ impl State {
         self.push(group, &Item::Append(item), Some(bytes));
     }
 
-    /// Adds one item to the last pending batch and the index. Items that are moved out of an old segment also pass through here.
+    /// Adds one item to the last pending batch and the index. The copying of items out of an old segment also uses this method.
     pub(crate) fn push(&mut self, group: GroupId, item: &Item, block: Option<&Bytes>) {
         let pending = self.pending.back_mut().expect("make_pending was called");
         let sequence = pending.sequence;
@@ -252,8 +255,8 @@ impl State {
     ) -> Result<Vec<BlockRead>, LogError> {
         let not_found = |index| LogError::NotFound { group, index };
         let stored = self.index.group(group).ok_or(not_found(first))?;
-        if first <= stored.state.compacted.0 {
-            let kept = stored.state.compacted.0.next();
+        if first <= last_compacted(stored) {
+            let kept = last_compacted(stored).next();
             return Err(LogError::Compacted {
                 group,
                 index: first,
@@ -279,7 +282,7 @@ impl State {
     }
 
     /// Returns a copy of the block at this position, if its batch is still pending.
-    fn pending(&self, at: Position) -> Option<Bytes> {
+    fn pending_block(&self, at: Position) -> Option<Bytes> {
         let first = self.pending.front()?.sequence;
         let nth = usize::try_from(at.sequence.checked_sub(first)?).ok()?;
         Some(self.pending.get(nth)?.get(at))
@@ -287,15 +290,19 @@ impl State {
 
     /// Locates the block of a span, for a read of the entries `first..=last`.
     pub(crate) fn block_read(&self, span: &Span, first: LogIndex, last: LogIndex) -> BlockRead {
-        let in_memory = || self.cache.get(span.at).or_else(|| self.pending(span.at));
+        let in_memory = || {
+            self.cache
+                .get(span.at)
+                .or_else(|| self.pending_block(span.at))
+        };
         let source = if let Some(bytes) = in_memory() {
             Source::Memory(bytes)
         } else {
-            let position = self.table.locate(span.at.sequence);
-            let (bytes, batch_offset) =
-                position.expect("a block that is not in memory was written");
+            let location = self.table.locate(span.at.sequence);
+            let (contents, batch_offset) =
+                location.expect("a block that is not in memory was written");
             Source::Segment {
-                bytes,
+                contents,
                 offset: batch_offset + u64::from(span.at.offset),
             }
         };
@@ -338,22 +345,22 @@ impl WriteQueue for State {
 impl BlockRead {
     /// Reads and verifies the block, and trims it to the requested entries. The caller does not hold the state's lock.
     pub(crate) fn load(&self, group: GroupId) -> Result<Block, LogError> {
-        self.check(group, self.fetch()?)
+        self.decode(group, self.fetch()?)
     }
 
     /// Returns the block's stored bytes, without verifying them.
     fn fetch(&self) -> Result<Bytes, LogError> {
         Ok(match &self.source {
             Source::Memory(bytes) => bytes.clone(),
-            Source::Segment { bytes, offset } => {
+            Source::Segment { contents, offset } => {
                 let count = self.at.bytes as usize;
-                let read = match bytes {
+                let read = match contents {
                     segment::Contents::Mapped(map, file) => match map.get(*offset, count) {
                         Ok(Some(bytes)) => Ok(bytes),
-                        Ok(None) => copy(file.as_ref(), *offset, count), // the kernel cannot map the range now
+                        Ok(None) => read_bytes(file.as_ref(), *offset, count), // the kernel cannot map the range now
                         Err(error) => Err(error),
                     },
-                    segment::Contents::InFile(file) => copy(file.as_ref(), *offset, count),
+                    segment::Contents::InFile(file) => read_bytes(file.as_ref(), *offset, count),
                     segment::Contents::Closed(error) => {
                         return Err(LogError::Io(Arc::clone(error)));
                     }
@@ -364,7 +371,7 @@ impl BlockRead {
     }
 
     /// Decompresses the block, verifies it against the index, and trims it to the requested entries.
-    fn check(&self, group: GroupId, bytes: Bytes) -> Result<Block, LogError> {
+    fn decode(&self, group: GroupId, bytes: Bytes) -> Result<Block, LogError> {
         let damaged = LogError::Damaged {
             group,
             index: self.first,
@@ -379,8 +386,14 @@ impl BlockRead {
     }
 }
 
+/// Returns the index of a group's last compacted entry.
+fn last_compacted(group: &Group) -> LogIndex {
+    let (index, _term) = group.state.compacted;
+    index
+}
+
 /// Reads `count` bytes at `offset` into a new buffer.
-fn copy(file: &dyn DiskFile, offset: u64, count: usize) -> io::Result<Bytes> {
+fn read_bytes(file: &dyn DiskFile, offset: u64, count: usize) -> io::Result<Bytes> {
     let mut read = vec![0; count];
     file.read_exact_at(&mut read, offset)?;
     Ok(read.into())
@@ -397,7 +410,7 @@ pub(crate) fn load_all(group: GroupId, found: &[BlockRead]) -> Result<Vec<Block>
         if let Some(next) = fetched.as_slice().first() {
             std::hint::black_box(next.first().copied());
         }
-        blocks.push(part.check(group, bytes)?);
+        blocks.push(part.decode(group, bytes)?);
     }
     Ok(blocks)
 }

@@ -8,13 +8,15 @@
 
 use super::sync::{AtomicU32, Ordering, sleep_on, wake_all};
 
+/// The bit of a futex word that is set once no further batch can become durable.
+const FENCED_BIT: u32 = 1;
+
 /// Publishes the sequence number of the newest durable batch to waiting threads.
 ///
-/// About half of the callers wait for the batch in flight, and the others for the next one. Even and odd sequence numbers have
-/// separate futex words, so that batch n - 1 does not wake the callers of batch n.
+/// While batch n is being written, about half of the callers wait for it, and the others for batch n + 1. Even and odd batches have
+/// separate futex words, so that the completion of batch n does not wake the callers of batch n + 1.
 ///
-/// The upper 31 bits of a word hold the sequence number of the newest durable even or odd batch. The lowest bit is set once no
-/// further batch can become durable ([`Fenced`]).
+/// The upper 31 bits of a word hold the sequence number of its newest durable batch. The lowest bit is `FENCED_BIT`.
 #[derive(Debug, Default)]
 pub(crate) struct DurableSignal {
     words: [AtomicU32; 2],
@@ -29,7 +31,7 @@ impl DurableSignal {
     pub(crate) fn new(durable: u64) -> Self {
         let signal = Self::default();
         for sequence in [durable.saturating_sub(1), durable] {
-            let (word, value) = signal.word(sequence);
+            let (word, value) = signal.word_and_value(sequence);
             word.store(value, Ordering::Relaxed);
         }
         signal
@@ -37,14 +39,14 @@ impl DurableSignal {
 
     /// Returns a batch's futex word, and the value that the word has when that batch is the newest durable one. Sequence numbers
     /// wrap at 2^31, which is safe because no caller sleeps for that many batches.
-    fn word(&self, sequence: u64) -> (&AtomicU32, u32) {
+    fn word_and_value(&self, sequence: u64) -> (&AtomicU32, u32) {
         let low = u32::try_from(sequence & 0x7fff_ffff).expect("31 bits");
         (&self.words[(sequence & 1) as usize], low << 1)
     }
 
     /// Marks batch `sequence` as durable, and wakes its callers.
     pub(crate) fn advance(&self, sequence: u64) {
-        let (word, value) = self.word(sequence);
+        let (word, value) = self.word_and_value(sequence);
         word.store(value, Ordering::Release);
         wake_all(word);
     }
@@ -52,23 +54,22 @@ impl DurableSignal {
     /// Marks the log as fenced, and wakes all callers.
     pub(crate) fn fence(&self) {
         for word in &self.words {
-            word.fetch_or(1, Ordering::Release);
+            word.fetch_or(FENCED_BIT, Ordering::Release);
             wake_all(word);
         }
     }
 
     /// Blocks until batch `sequence` is durable, or the log is fenced.
     pub(crate) fn wait(&self, sequence: u64) -> Result<(), Fenced> {
-        let (word, wanted) = self.word(sequence);
+        let (word, wanted) = self.word_and_value(sequence);
         loop {
             let value = word.load(Ordering::Acquire);
-            // `value & !1` omits the bit for `Fenced`.
             // The difference wraps around. A result in the upper half of the range means that the word is already past `wanted`.
-            let distance = wanted.wrapping_sub(value & !1);
+            let distance = wanted.wrapping_sub(value & !FENCED_BIT);
             if distance == 0 || distance > u32::MAX / 2 {
                 return Ok(());
             }
-            if value & 1 == 1 {
+            if value & FENCED_BIT != 0 {
                 return Err(Fenced);
             }
             sleep_on(word, value);

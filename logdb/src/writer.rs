@@ -15,7 +15,8 @@
 //! - The observer is notified of a batch only after its sync.
 //!
 //! Recovery discards a corrupt last batch as a torn write. Only the header of a later batch *proves* that a batch was durable, so that
-//! recovery reports its corruption instead. The log's *tail is unproven* while its last batch has content.
+//! recovery reports its corruption instead. An empty batch needs no proof, because it holds no data. The log's
+//! *tail is unproven* while its last batch is not empty.
 
 use std::io;
 use std::sync::Arc;
@@ -38,18 +39,19 @@ use crate::state::State;
 use crate::zeroing::Zeroing;
 
 /// The maximum bytes written between two checks of the free space. Each check also triggers compaction, which frees old segments.
-const CHECK_BYTES: u64 = 1 << 20;
-/// After a batch up to this size, an otherwise idle writer lets the observer handle the notification on the writer's thread.
-const SMALL_BATCH_BYTES: u64 = 32 << 10;
+const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
+/// The observer may handle a notification inline, on the writer's thread, if the batch has at most this size and no other one waits.
+const MAX_INLINE_BATCH_BYTES: u64 = 32 << 10;
 /// From this size on, the time to write a batch depends more on its bytes than on its sync.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
 /// The log refuses new entries while more than this many batches of full size wait for the writer.
-const QUEUED_BATCHES: u64 = 8;
+const MAX_QUEUED_BATCHES: u64 = 8;
 
 /// The state that all threads and handles of one log share.
 pub(crate) struct Shared {
     /// The log's in-memory state. [`Handoff`] is a lock that also decides which thread runs the writer.
     pub(crate) state: Handoff<State>,
+    /// The receiver of the notifications that appends are durable, or that the log is fenced.
     pub(crate) observer: Mutex<Option<Arc<dyn LogObserver>>>,
     /// The reserve of preallocated files for the next segments. It also tracks the free disk space.
     pub(crate) reserve: Reserve,
@@ -61,7 +63,7 @@ pub(crate) struct Shared {
     pub(crate) entries: Counter,
     /// The total time spent on writing batches of at least [`LARGE_BATCH_BYTES`], in microseconds.
     pub(crate) large_batch_micros: Counter,
-    /// Whether the pending batches exceed the limit of [`QUEUED_BATCHES`].
+    /// Whether the pending batches exceed the limit of [`MAX_QUEUED_BATCHES`].
     pub(crate) is_behind: AtomicBool,
 }
 
@@ -71,7 +73,7 @@ impl Shared {
     pub(crate) fn update_is_behind(&self, state: &State) {
         let bytes = state.pending.iter().map(PendingBatch::appended_bytes);
         let bytes: u64 = bytes.sum();
-        let is_behind = bytes > QUEUED_BATCHES * self.options.batch_bytes;
+        let is_behind = bytes > MAX_QUEUED_BATCHES * self.options.batch_bytes;
         self.is_behind.store(is_behind, Ordering::Relaxed);
     }
 }
@@ -84,8 +86,8 @@ pub struct Writer {
     shared: Arc<Shared>,
     /// The bytes that remain to be written until the next check of the free space.
     bytes_until_check: u64,
-    /// The active segment's index so far, which lets a restart skip scanning that segment. It is `None` if recovery did not build
-    /// one, because an operator has repaired the log.
+    /// The contents of the active segment's index file so far. That file lists the segment's items, so that a restart need not scan
+    /// the segment. The value is `None` if recovery did not build one, because an operator has repaired the log.
     index_file: Option<IndexFile>,
     /// Writes zeroes ahead of the log's end, which makes small batches faster.
     zeroing: Zeroing,
@@ -133,15 +135,14 @@ impl Writer {
     pub fn finish(&mut self) {
         self.shared.state.lock().closing = true;
         self.prove_tail();
-        let active = {
+        let (is_clean, id, file_bytes) = {
             let state = self.shared.state.lock();
-            let is_done = state.fenced.is_none() && state.pending.is_empty();
+            let is_drained = state.fenced.is_none() && state.pending.is_empty();
+            let is_clean = is_drained && !state.is_tail_unproven;
             let active = state.table.active();
-            (is_done && !state.is_tail_unproven).then_some((active.id, active.file_bytes))
+            (is_clean, active.id, active.file_bytes)
         };
-        if let Some((id, file_bytes)) = active
-            && let Some(index_file) = self.index_file.take()
-        {
+        if is_clean && let Some(index_file) = self.index_file.take() {
             let reserve = &self.shared.reserve;
             reserve.queue_index_file(id, file_bytes, index_file, Ending::Closed);
             reserve.store_index_files();
@@ -160,8 +161,8 @@ impl Writer {
             if !state.is_tail_unproven {
                 return;
             }
-            // Starts an empty batch, unless a pending one still accepts appends. The arguments mean: no bytes to add, no size limit.
-            state.make_pending(0, u64::MAX);
+            // This starts an empty batch, unless a pending one still accepts appends. Either one's header serves as the proof.
+            state.open_batch();
         }
         self.turn();
     }
@@ -209,11 +210,11 @@ impl Writer {
         self.shared.entries.inc_by(batch.entries);
         let is_space_check_due = self.bytes_until_check < padded_bytes;
         self.bytes_until_check = if is_space_check_due {
-            CHECK_BYTES.min(self.shared.options.segment_bytes / 8)
+            SPACE_CHECK_INTERVAL_BYTES.min(self.shared.options.segment_bytes / 8)
         } else {
             self.bytes_until_check - padded_bytes
         };
-        self.on_written(&batch, header.oldest, padded_bytes, is_space_check_due);
+        self.on_batch_durable(&batch, header.oldest, padded_bytes, is_space_check_due);
         self.spare_vectors = batch.into_spare_vectors();
         if is_space_check_due {
             self.shared.reserve.refresh_space();
@@ -226,7 +227,7 @@ impl Writer {
 
     /// Switches to the next segment if the batch with this `sequence` number and size (`bytes`) does not fit into the active one.
     fn roll_if_full(&mut self, bytes: u64, sequence: u64) -> io::Result<()> {
-        let (full, full_bytes) = {
+        let (full_segment, full_file_bytes) = {
             let state = self.shared.state.lock();
             let active = state.table.active();
             if active.end + bytes <= active.file_bytes {
@@ -244,13 +245,13 @@ impl Writer {
         self.shared.reserve.refresh_space();
         if let Some(index_file) = self.index_file.replace(IndexFile::default()) {
             let reserve = &self.shared.reserve;
-            reserve.queue_index_file(full, full_bytes, index_file, Ending::Sealed);
+            reserve.queue_index_file(full_segment, full_file_bytes, index_file, Ending::Sealed);
         }
         Ok(())
     }
 
     /// Records that a batch is durable, and notifies its waiters. `oldest` is the oldest needed segment according to its header.
-    fn on_written(
+    fn on_batch_durable(
         &self,
         batch: &PendingBatch,
         oldest: SegmentId,
@@ -261,10 +262,10 @@ impl Writer {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
             state.durable = batch.sequence;
-            // `oldest_published` comes from the newest durable header, and `oldest_confirmed` from the one before it. Only segments
-            // before `oldest_confirmed` are freed. Recovery may discard the newest batch as torn, and then needs every segment that
-            // the previous header requires.
-            state.oldest_confirmed = std::mem::replace(&mut state.oldest_published, oldest);
+            // A segment is freed only when two durable headers no longer need it, because recovery may discard the newer one as torn.
+            // `oldest_confirmed`, the limit for freeing, therefore lags one batch behind `oldest_published`.
+            state.oldest_confirmed = state.oldest_published;
+            state.oldest_published = oldest;
             state.is_tail_unproven = batch.has_items();
             self.shared.update_is_behind(&state);
             state
@@ -275,7 +276,7 @@ impl Writer {
             state.is_compaction_due
         };
         if is_compaction_due {
-            self.shared.reserve.wake();
+            self.shared.reserve.wake(); // wakes the background thread that compacts
         }
         self.shared.state.advance(batch.sequence); // wakes the callers that wait for this batch
         let observer = self.shared.observer.lock().clone();
@@ -283,7 +284,7 @@ impl Writer {
             // A shard is one of the engine's event loops, and the ticket identifies its append. Both calls report that append as
             // durable. `run_durable` also allows the observer to do brief work on this thread, so it is used only if no batch waits.
             for (shard, ticket) in &batch.acks {
-                if bytes <= SMALL_BATCH_BYTES && self.shared.state.lock().pending.is_empty() {
+                if bytes <= MAX_INLINE_BATCH_BYTES && self.shared.state.lock().pending.is_empty() {
                     observer.run_durable(*shard, *ticket);
                 } else {
                     observer.on_durable(*shard, *ticket);
@@ -320,7 +321,8 @@ impl Turns for Writer {
         self.prove_tail();
         let state = &mut *self.shared.state.lock();
         state.cache.release(state.durable);
-        (state.spare_vectors, self.spare_vectors) = Default::default();
+        state.spare_vectors = SpareVectors::default();
+        self.spare_vectors = SpareVectors::default();
     }
 
     fn finish(&mut self) {

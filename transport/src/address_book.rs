@@ -8,8 +8,8 @@
 //! 2 recorded  the address in the directory's record
 //! 3 fallback  the address that the caller passes, usually from a group's membership
 //! ```
-//! Any of them may be outdated, so a dial tries all in this order. If another node now has an address, the handshake rejects that node.
-//! A node *announces* its own address in the handshake when it dials this node.
+//! Any of them may be outdated, so a dial tries all in this order. An outdated address may lead to another node, which the handshake
+//! then rejects. A node *announces* its own address in the handshake when it dials this node.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -28,9 +28,12 @@ const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The addresses of all enrolled nodes. The book is empty on a node that is not enrolled.
 #[derive(Default)]
-pub(crate) struct AddressBook(Mutex<BTreeMap<NodeId, Entry>>);
+pub(crate) struct AddressBook {
+    entries: Mutex<BTreeMap<NodeId, Entry>>,
+}
 
 struct Entry {
+    /// The address in the directory's record.
     recorded: PeerAddress,
     /// The last seen address. Each dial in progress watches this channel, and is woken only by an announcement.
     seen: watch::Sender<Option<PeerAddress>>,
@@ -49,7 +52,7 @@ impl Entry {
 impl AddressBook {
     /// Replaces the list of nodes and their recorded addresses. A node that stays in the list keeps its seen address.
     pub fn record(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
-        let mut entries = self.0.lock();
+        let mut entries = self.entries.lock();
         let mut before = std::mem::take(&mut *entries);
         for (node, recorded) in addresses {
             let seen = before
@@ -62,14 +65,14 @@ impl AddressBook {
 
     /// Records the address that a node has announced in an accepted handshake, and wakes the dials that are in progress.
     pub fn on_announced(&self, node: NodeId, address: &PeerAddress) {
-        if let Some(entry) = self.0.lock().get(&node) {
+        if let Some(entry) = self.entries.lock().get(&node) {
             entry.seen.send_replace(Some(address.clone()));
         }
     }
 
     /// Records the address at which a node has completed a handshake. Dials in progress are not woken.
     pub fn on_connected(&self, node: NodeId, address: &PeerAddress) {
-        if let Some(entry) = self.0.lock().get(&node) {
+        if let Some(entry) = self.entries.lock().get(&node) {
             entry.seen.send_if_modified(|seen| {
                 *seen = Some(address.clone());
                 false // stores the value without waking the receivers
@@ -79,12 +82,12 @@ impl AddressBook {
 
     /// Returns the address that a dial tries first: the last seen one, or else the recorded one.
     pub fn best(&self, node: NodeId) -> Option<PeerAddress> {
-        self.0.lock().get(&node).map(Entry::best)
+        self.entries.lock().get(&node).map(Entry::best)
     }
 
     /// Returns the [`Self::best`] address of each node.
     pub fn all(&self) -> BTreeMap<NodeId, PeerAddress> {
-        let entries = self.0.lock();
+        let entries = self.entries.lock();
         entries
             .iter()
             .map(|(node, entry)| (*node, entry.best()))
@@ -101,8 +104,9 @@ impl AddressBook {
         fallback: &PeerAddress,
         connect: impl Fn(PeerAddress) -> F,
     ) -> Result<T, Error> {
-        let known = |entry: &Entry| (entry.seen.subscribe(), entry.best(), entry.recorded.clone());
-        let known = self.0.lock().get(&node).map(known);
+        let addresses_of =
+            |entry: &Entry| (entry.seen.subscribe(), entry.best(), entry.recorded.clone());
+        let known = self.entries.lock().get(&node).map(addresses_of);
         let Some((mut seen, best, recorded)) = known else {
             return connect(fallback.clone()).await;
         };
@@ -114,15 +118,16 @@ impl AddressBook {
         let attempt = |address: Option<PeerAddress>| async move {
             connect(address.ok_or(Error::Closed)?).await
         };
-        let announced = async {
+        let after_announcement = async {
             seen.changed().await.map_err(|_| Error::Closed)?;
             let address = seen.borrow().clone();
             attempt(address).await
         };
+        // The order is `best`, `recorded`, `fallback`. Each attempt gets a head start over the following ones.
         tokio::select! {
             biased;
             result = staggered(HEAD_START, connect(best), staggered(HEAD_START, attempt(recorded), attempt(fallback))) => result,
-            Ok(connection) = announced => Ok(connection),
+            Ok(connection) = after_announcement => Ok(connection),
         }
     }
 }
@@ -136,15 +141,15 @@ pub(crate) async fn staggered<T>(
     second: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     let (mut first, mut second) = (pin!(first), pin!(second));
-    let delayed = async {
+    let delayed_second = async {
         tokio::time::sleep(head_start).await;
         second.as_mut().await
     };
-    let result = tokio::select! {
+    let first_result = tokio::select! {
         result = &mut first => result,
-        result = delayed => return if result.is_ok() { result } else { first.await },
+        result = delayed_second => return if result.is_ok() { result } else { first.await },
     };
-    match result {
+    match first_result {
         Err(error) => second.await.or(Err(error)),
         connected => connected,
     }

@@ -1,8 +1,11 @@
 //! Decides which nodes may connect and stay connected.
 //!
-//! A handshake proves an identity only at one moment. A peer can prolong its handshake, so the identity is verified again at
-//! the end ([`Admission::verify`]). A connection that stays open then waits on [`Admission::revoked`], and closes when that returns.
-//! A connection that only announces an address need not, because it ends with its handshake.
+//! A peer is checked at three times:
+//!
+//! 1. Early in the handshake, its node id must not be refused (`check_not_refused`).
+//! 2. At the end of the handshake, its node id and its certificate are checked again ([`Admission::verify`]). A peer can prolong its
+//!    handshake, and may have been banned meanwhile.
+//! 3. A connection that outlives its handshake waits on [`Admission::revoked`], and closes when that returns.
 //!
 //! A cluster may also register its nodes:
 //!
@@ -40,10 +43,10 @@ const MAX_KNOWN_PEERS: usize = 1024;
 /// The state by which a node admits peers. It also holds the state for reaching them (`book`, `dialler` and `standbys`).
 pub struct Admission {
     /// The nodes that are banned from connecting.
-    refused: watch::Sender<BTreeSet<NodeId>>,
+    banned: watch::Sender<BTreeSet<NodeId>>,
     /// The IP address from which each peer completed its last handshake. The listener reserves some handshake capacity for these.
     peer_ips: Mutex<BTreeMap<NodeId, IpAddr>>,
-    /// `None` if this node is not enrolled.
+    /// This node's roster, or `None` if it is not enrolled.
     roster: watch::Sender<Option<Roster>>,
     /// The addresses of the enrolled nodes.
     pub(crate) book: AddressBook,
@@ -53,16 +56,16 @@ pub struct Admission {
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
     pub(crate) twin: Twin,
-    /// When this node last met an enrolled peer without being enrolled itself. Such a peer normally refuses this node.
+    /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally refuses this node.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
     /// While this is set, all nodes are refused. A node can start in this state, until its application ends the isolation.
     pub(crate) is_isolated: AtomicBool,
 }
 
 impl Admission {
-    pub(crate) fn new(refused: &[NodeId]) -> Self {
+    pub(crate) fn new(banned: &[NodeId]) -> Self {
         Self {
-            refused: watch::Sender::new(refused.iter().copied().collect()),
+            banned: watch::Sender::new(banned.iter().copied().collect()),
             peer_ips: Mutex::default(),
             roster: watch::Sender::default(),
             book: AddressBook::default(),
@@ -84,13 +87,14 @@ impl Admission {
         self.roster.borrow().as_ref().map(Roster::directory)
     }
 
-    /// Whether the node uses [standby connections](crate::standby). It does if it is enrolled, or listens on etcd peer URLs.
+    /// Whether this node uses [standby connections](crate::standby). It does if it is enrolled, or if it listens on etcd peer URLs
+    /// (`dialler.ports`).
     pub(crate) fn has_standbys(&self) -> bool {
         self.directory().is_some() || !self.dialler.ports.listeners.is_empty()
     }
 
     /// Checks that Raft messages and snapshots may be exchanged with a peer. `directory` is the id of the directory by which the peer
-    /// claims to be enrolled. A node that is not enrolled admits every peer.
+    /// claims to be enrolled. If this node is not enrolled, it admits every peer, and updates `met_enrolled_peer_at` for an enrolled one.
     pub(crate) fn check_enrolment(
         &self,
         node: NodeId,
@@ -111,9 +115,9 @@ impl Admission {
 
     /// Waits until the roster binds the id of a connected peer to another incarnation, and returns that error.
     pub(crate) async fn incarnation_mismatch(&self, node: NodeId, incarnation: u64) -> Error {
-        let is_other = |roster: &Roster| roster.contradicts(node, incarnation);
+        let contradicts_peer = |roster: &Roster| roster.contradicts(node, incarnation);
         let mut rosters = self.roster.subscribe();
-        let waited = rosters.wait_for(|roster| roster.as_ref().is_some_and(is_other));
+        let waited = rosters.wait_for(|roster| roster.as_ref().is_some_and(contradicts_peer));
         drop(waited.await); // the sender lives as long as `self`
         NotAdmitted::OtherIncarnation(node).into()
     }
@@ -121,12 +125,12 @@ impl Admission {
     /// Replaces the set of banned nodes. Their open connections end.
     pub(crate) fn set_refused(&self, nodes: BTreeSet<NodeId>) {
         self.peer_ips.lock().retain(|node, _| !nodes.contains(node));
-        self.refused.send_replace(nodes);
+        self.banned.send_replace(nodes);
     }
 
     /// Fails if `node` is banned, if this node is isolated, or if this process refuses all peers because another one owns its node id.
-    pub(crate) fn check(&self, node: NodeId) -> Result<(), Error> {
-        if self.refused.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
+    pub(crate) fn check_not_refused(&self, node: NodeId) -> Result<(), Error> {
+        if self.banned.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
         }
         self.twin.check()
@@ -140,16 +144,16 @@ impl Admission {
         chain: &[CertificateDer<'_>],
     ) -> Result<(), Error> {
         if let Credentials::Certificates(certificates) = credentials
-            && !self.is_plain(chain)
+            && !self.is_allowed_plaintext(chain)
         {
             certificates.current().verify(chain).map_err(Error::Tls)?;
         }
-        self.check(node)
+        self.check_not_refused(node)
     }
 
     /// Whether the connection with this `chain` has no TLS, and this node has a listener that allows that. An empty chain means
     /// that the connection has no TLS.
-    fn is_plain(&self, chain: &[CertificateDer<'_>]) -> bool {
+    fn is_allowed_plaintext(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.is_empty() && self.dialler.ports.has_plain()
     }
 
@@ -167,19 +171,19 @@ impl Admission {
         self.peer_ips.lock().values().any(|ip| *ip == address)
     }
 
-    /// Waits until `node` is refused or its `chain` no longer verifies, and returns the reason.
+    /// Waits until the connection to `node` must close, and returns the reason. The node is then banned, its certificate `chain` no
+    /// longer verifies, or this process has found another one that owns its node id.
     pub async fn revoked(
         &self,
         credentials: &Credentials,
         node: NodeId,
         chain: &[CertificateDer<'_>],
     ) -> Error {
-        let mut refused = self.refused.subscribe();
+        let mut banned = self.banned.subscribe();
         tokio::select! {
-            _ = refused.wait_for(|nodes| nodes.contains(&node)) => Error::Banned(node.get()),
-            // This process has found another one that owns its node id, and closes all connections.
+            _ = banned.wait_for(|nodes| nodes.contains(&node)) => Error::Banned(node.get()),
             error = self.twin.yielded() => error,
-            error = wait_until_invalid(credentials, chain), if !self.is_plain(chain) => error,
+            error = wait_until_invalid(credentials, chain), if !self.is_allowed_plaintext(chain) => error,
         }
     }
 }
@@ -189,13 +193,13 @@ async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'
     let Credentials::Certificates(certificates) = credentials else {
         return std::future::pending().await;
     };
-    let mut renewals = certificates.subscribe();
+    let mut reloads = certificates.subscribe();
     loop {
         if let Err(error) = certificates.current().verify(chain) {
             return Error::Tls(error);
         }
         tokio::select! {
-            _ = renewals.changed() => {}
+            _ = reloads.changed() => {}
             () = wait_until_expired(chain) => {}
         }
     }

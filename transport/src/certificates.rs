@@ -4,8 +4,8 @@
 //! logged, and the previous contents stay in use. The code calls such a reload a *renewal*.
 //!
 //! An endpoint has up to four files: its certificate, its key, the certificate authorities (CAs) that it trusts, and their certificate
-//! revocation lists (CRLs). One invalid file does not block the others. For example, a new CRL is used although the key file is
-//! invalid, and a new key is used although the CRL file is invalid.
+//! revocation lists (CRLs). If the files are not valid together, three parts are still tried separately: the CRLs, a CA file that only
+//! removes CAs, and the certificate with its key. For example, a new CRL is used although the key file is invalid.
 //!
 //! A handshake never reads a file. The task that owns a connection verifies its peer again after each renewal
 //! ([`Renewed::subscribe`]).
@@ -91,7 +91,7 @@ impl PemFile {
             CertificateRevocationListDer::pem_slice_iter(bytes).collect();
         let mut lists = lists.map_err(|error| self.unusable(error))?;
         if lists.is_empty() {
-            lists.push(bytes.to_vec().into());
+            lists.push(bytes.to_vec().into()); // no PEM section: the whole file is one list in DER form
         }
         let mut issuers = BTreeSet::new();
         for list in &lists {
@@ -110,24 +110,24 @@ impl PemFile {
         Ok(lists)
     }
 
-    /// Compares the `new` contents of this CRL file with those in use (`used`). Fails if they omit the list of a CA that is still in
+    /// Compares the `new` contents of this CRL file with those in use. Fails if they omit the list of a CA that is still in
     /// `authorities`, or have an older version of a list. Either would undo revocations.
     fn check_not_older(
         &self,
         new: &[u8],
-        used: &[u8],
+        in_use: &[u8],
         authorities: &RootCertStore,
     ) -> Result<(), CertificateError> {
-        let (new, used) = (self.revocation_lists(new)?, self.revocation_lists(used)?);
-        let is_missing = |root| has_list_of(&used, root) && !has_list_of(&new, root);
+        let (new, in_use) = (self.revocation_lists(new)?, self.revocation_lists(in_use)?);
+        let is_missing = |root| has_list_of(&in_use, root) && !has_list_of(&new, root);
         if authorities.roots.iter().any(is_missing) {
             return Err(self.unusable(
                 "the list of an authority that is still trusted is missing: add it again",
             ));
         }
-        for (_, used) in used.iter().flat_map(|list| parse_x509_crl(list)) {
+        for (_, in_use) in in_use.iter().flat_map(|list| parse_x509_crl(list)) {
             for (_, new) in new.iter().flat_map(|list| parse_x509_crl(list)) {
-                if new.issuer() == used.issuer() && is_older(&new, &used) {
+                if new.issuer() == in_use.issuer() && is_older(&new, &in_use) {
                     return Err(self.unusable(
                         "the list is older than the one in use: copy the newest one here",
                     ));
@@ -160,21 +160,23 @@ impl PemFile {
     }
 }
 
-/// Whether the revocation list `new` is older than `used`. That holds in two cases:
+/// Whether the revocation list `new` is older than `in_use`. That holds in two cases:
 ///
-/// - Its CRL number or its date is lower, and the other value is not higher. One lower value alone proves nothing, because a CA
-///   may restart its numbering, and a clock may be wrong.
+/// - Its CRL number or its date is lower, and neither is higher. A lower value beside a higher one proves nothing, because a CA may
+///   restart its numbering, and a clock may be wrong.
 /// - It omits a revoked certificate, and its CRL number is not higher. Without this rule, a list that a CA has generated from
 ///   outdated records would be accepted because of its recent date.
-fn is_older<'a>(new: &RevocationList<'a>, used: &RevocationList<'a>) -> bool {
-    let number = new.crl_number().cmp(&used.crl_number());
-    let date = new.last_update().cmp(&used.last_update());
+fn is_older<'a>(new: &RevocationList<'a>, in_use: &RevocationList<'a>) -> bool {
+    let number = new.crl_number().cmp(&in_use.crl_number());
+    let date = new.last_update().cmp(&in_use.last_update());
     let serials = |list: &RevocationList<'a>| -> BTreeSet<Vec<u8>> {
         let revoked = list.iter_revoked_certificates();
         revoked.map(|one| one.raw_serial().to_vec()).collect()
     };
-    (number.min(date).is_lt() && number.max(date).is_le())
-        || (number.is_le() && !serials(used).is_subset(&serials(new)))
+    let is_either_lower = number.is_lt() || date.is_lt();
+    let is_neither_higher = number.is_le() && date.is_le();
+    let omits_revocation = || !serials(in_use).is_subset(&serials(new));
+    (is_either_lower && is_neither_higher) || (number.is_le() && omits_revocation())
 }
 
 /// Whether `authority` has issued one of the revocation lists.
@@ -219,7 +221,7 @@ pub struct Certificates {
     pub verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// Verifies like `verifier`, but also accepts an endpoint that presents no certificate.
     pub optional_verifier: Option<Arc<dyn ClientCertVerifier>>,
-    /// Whether this reload can only reduce trust: the endpoint's certificate is unchanged, and no CA is new.
+    /// Whether these contents come from a reload that can only reduce trust: the endpoint's certificate is unchanged, and no CA is new.
     pub only_restricts: bool,
 }
 
@@ -252,7 +254,7 @@ impl CertificateFiles {
     }
 
     /// Reads the certificate, the key and the CAs, and combines them with the given revocation lists.
-    fn read_with(&self, crl: Option<Vec<u8>>) -> Result<Contents, CertificateError> {
+    fn read_with_crl(&self, crl: Option<Vec<u8>>) -> Result<Contents, CertificateError> {
         Ok(Contents {
             certificate: self.certificate.read_pem()?,
             key: self.key.read_pem()?,
@@ -262,28 +264,28 @@ impl CertificateFiles {
     }
 
     fn read(&self) -> Result<Contents, CertificateError> {
-        self.read_with(self.read_crl()?)
+        self.read_with_crl(self.read_crl()?)
     }
 
     /// Returns the contents of the CA file if it adds no CA to those in use. Such a file is adopted even while another file is
     /// invalid, because the removal of a CA must not wait.
-    fn fewer_authorities(&self, used: &Contents) -> Option<Vec<u8>> {
+    fn read_authorities_if_none_added(&self, in_use: &Contents) -> Option<Vec<u8>> {
         let new = self.authority.as_ref()?.read_pem().ok()?;
-        self.adds_no_authority(&new, used).then_some(new)
+        self.adds_no_authority(&new, in_use).then_some(new)
     }
 
     /// Whether each CA in the PEM data `new` is already in use. Returns false if either set of CAs cannot be parsed.
-    fn adds_no_authority(&self, new: &[u8], used: &Contents) -> bool {
+    fn adds_no_authority(&self, new: &[u8], in_use: &Contents) -> bool {
         let parse = |pem| self.authority.as_ref()?.certificates(pem).ok();
-        let both = parse(new).zip(used.authority.as_deref().and_then(parse));
-        both.is_some_and(|(new, known)| new.iter().all(|one| known.contains(one)))
+        let parsed = parse(new).zip(in_use.authority.as_deref().and_then(parse));
+        parsed.is_some_and(|(new, known)| new.iter().all(|one| known.contains(one)))
     }
 
-    /// Parses and validates `contents`. `list` tells where their revocation lists come from.
+    /// Parses and validates `contents`. `crl_source` tells where their revocation lists come from.
     fn parse(
         &self,
         contents: &Contents,
-        list: CrlSource,
+        crl_source: CrlSource,
     ) -> Result<Certificates, CertificateError> {
         let key = PrivateKeyDer::from_pem_slice(&contents.key);
         let mut lists = Vec::new();
@@ -302,7 +304,7 @@ impl CertificateFiles {
             if let Some(crl) = self
                 .crl
                 .as_ref()
-                .filter(|_| !has_trusted_list && list == CrlSource::File)
+                .filter(|_| !has_trusted_list && crl_source == CrlSource::File)
             {
                 return Err(crl.unusable(format!(
                     "no list in it is of an authority in {}",
@@ -331,7 +333,7 @@ impl CertificateFiles {
 enum CrlSource {
     /// The lists were just read from their file. At least one must be from a trusted CA.
     File,
-    /// The lists are already in use. They stay valid even if this reload removes their CAs.
+    /// The lists are already in use. They are accepted even if the reload removes all of their CAs.
     InUse,
 }
 
@@ -352,7 +354,7 @@ struct State<T> {
     unusable_files: BTreeSet<&'static str>,
     /// The contents in use. Rejected contents are not remembered. They are tried again at each reload, because a certificate may have
     /// been rejected only for not being valid yet.
-    used: Contents,
+    in_use: Contents,
     current: T,
     /// The leaf certificate in `current`, as DER.
     leaf: Vec<u8>,
@@ -374,7 +376,7 @@ impl<T: Clone> Renewed<T> {
         let parsed = files.parse(&contents, CrlSource::File)?;
         let state = State {
             leaf: parsed.chain[0].to_vec(),
-            used: contents,
+            in_use: contents,
             current: build(&files, parsed)?,
             unusable_files: BTreeSet::new(),
         };
@@ -409,50 +411,26 @@ impl<T: Clone> Renewed<T> {
 
     /// Reloads the files. Blocks on disk I/O.
     ///
-    /// If the files are not valid together, three partial updates are tried: the revocation list, a CA file that only removes
-    /// CAs, and the certificate with its key.
+    /// If the files are not valid together, their valid parts are still adopted. An unusable file is logged when it first fails.
     pub fn renew(&self) {
-        let (files, mut unusable_files) = (&self.files, BTreeMap::new());
-        if let Err(error) = files
-            .read()
-            .and_then(|contents| self.adopt(contents, CrlSource::File))
-        {
-            // First partial update: the revocation lists.
-            let used = || self.state.lock().used.clone();
-            let list = files
-                .read_crl()
-                .and_then(|crl| self.adopt(Contents { crl, ..used() }, CrlSource::File));
-            // Second: the removal of CAs. The errors of this update and the next are ignored, because `error` is logged.
-            if let authority @ Some(_) = files.fewer_authorities(&used()) {
-                drop(self.adopt(
-                    Contents {
-                        authority,
-                        ..used()
-                    },
-                    CrlSource::InUse,
-                ));
+        let mut unusable_files = BTreeMap::new();
+        let contents = self.files.read();
+        if let Err(error) = contents.and_then(|contents| self.adopt(contents, CrlSource::File)) {
+            if let Err(crl_error) = self.renew_crl() {
+                unusable_files.insert(crl_error.name, crl_error);
             }
-            // Third: the certificate and its key.
-            let Contents { authority, crl, .. } = used();
-            drop(
-                files
-                    .read_with(crl)
-                    .and_then(|own| self.adopt(Contents { authority, ..own }, CrlSource::InUse)),
-            );
-            unusable_files.extend(
-                list.err()
-                    .into_iter()
-                    .chain([error])
-                    .map(|error| (error.name, error)),
-            );
+            // The errors of these two parts are ignored, because `error` is logged.
+            drop(self.renew_removed_authorities());
+            drop(self.renew_certificate_and_key());
+            unusable_files.insert(error.name, error);
         }
-        let known = std::mem::replace(
+        let already_logged = std::mem::replace(
             &mut self.state.lock().unusable_files,
             unusable_files.keys().copied().collect(),
         );
         for error in unusable_files
             .values()
-            .filter(|error| !known.contains(error.name))
+            .filter(|error| !already_logged.contains(error.name))
         {
             tracing::warn!(
                 certificate = %self.files.certificate.path.display(),
@@ -462,29 +440,57 @@ impl<T: Clone> Renewed<T> {
         }
     }
 
+    fn contents_in_use(&self) -> Contents {
+        self.state.lock().in_use.clone()
+    }
+
+    /// Reloads only the revocation lists.
+    fn renew_crl(&self) -> Result<(), CertificateError> {
+        let crl = self.files.read_crl()?;
+        let in_use = self.contents_in_use();
+        self.adopt(Contents { crl, ..in_use }, CrlSource::File)
+    }
+
+    /// Reloads only the CA file, provided that it adds no CA.
+    fn renew_removed_authorities(&self) -> Result<(), CertificateError> {
+        let files = &self.files;
+        let Some(pem) = files.read_authorities_if_none_added(&self.contents_in_use()) else {
+            return Ok(());
+        };
+        let mut contents = self.contents_in_use();
+        contents.authority = Some(pem);
+        self.adopt(contents, CrlSource::InUse)
+    }
+
+    /// Reloads only the certificate and its key.
+    fn renew_certificate_and_key(&self) -> Result<(), CertificateError> {
+        let Contents { authority, crl, .. } = self.contents_in_use();
+        let read = self.files.read_with_crl(crl)?;
+        self.adopt(Contents { authority, ..read }, CrlSource::InUse)
+    }
+
     /// Validates changed contents, builds a new value from them, and notifies the subscribers. An error changes nothing.
-    fn adopt(&self, contents: Contents, list: CrlSource) -> Result<(), CertificateError> {
+    fn adopt(&self, contents: Contents, crl_source: CrlSource) -> Result<(), CertificateError> {
         let mut state = self.state.lock();
-        if contents == state.used {
+        if contents == state.in_use {
             return Ok(());
         }
-        let mut parsed = self.files.parse(&contents, list)?;
-        let adds_none = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.used);
-        parsed.only_restricts = contents.certificate == state.used.certificate
+        let mut parsed = self.files.parse(&contents, crl_source)?;
+        let adds_none = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.in_use);
+        parsed.only_restricts = contents.certificate == state.in_use.certificate
             && contents.authority.iter().all(adds_none);
-        if let (Some(file), Some(new), Some(used), Some(authorities)) = (
+        if let (Some(file), Some(new), Some(in_use), Some(authorities)) = (
             &self.files.crl,
             &contents.crl,
-            &state.used.crl,
+            &state.in_use.crl,
             &parsed.authorities,
         ) {
-            file.check_not_older(new, used, authorities)?;
+            file.check_not_older(new, in_use, authorities)?;
         }
-        (state.leaf, state.current, state.used) = (
-            parsed.chain[0].to_vec(),
-            (self.build)(&self.files, parsed)?,
-            contents,
-        );
+        let leaf = parsed.chain[0].to_vec();
+        state.current = (self.build)(&self.files, parsed)?;
+        state.leaf = leaf;
+        state.in_use = contents;
         self.renewals.send_replace(());
         tracing::info!(certificate = %self.files.certificate.path.display(), "new certificates are in use");
         Ok(())

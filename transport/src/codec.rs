@@ -6,6 +6,9 @@
 //!   has only their count and lengths.
 //!
 //! The sender and the receiver are not encoded, because they are the two ends of the connection.
+//!
+//! A `put_*` function appends a value to `meta`. A `take_*` function removes one from its front, as do the functions `u8`, `u32`
+//! and `u64`.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -68,10 +71,10 @@ const NO_SPACE_SINCE_MINOR: u16 = 2;
 const QUIESCE_SINCE_MINOR: u16 = 4;
 /// The first minor version in which a group's preferred leader requests a leadership transfer.
 const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
-/// The first minor version in which a joining node learns that it needs an invitation. An older node's request times out.
+/// The first minor version in which a join request is refused for lack of an invitation. An older node gets no response, and times out.
 const NOT_INVITED_SINCE_MINOR: u16 = 6;
-/// A received block of at least this size is a slice of its frame's buffer. A smaller one is copied. A slice keeps the whole buffer
-/// alive, which is acceptable at this size, because a frame is seldom more than four times as large.
+/// A received block of at least this size is not copied, but refers to its frame's buffer. The block then keeps that whole buffer
+/// alive. The waste is acceptable, because a frame is seldom more than four times this size.
 const MIN_SLICED_BYTES: usize = 256 << 10;
 
 impl From<Envelope> for Item {
@@ -86,8 +89,8 @@ impl From<Envelope> for Item {
 
 /// Whether a peer with this minor protocol version can decode a message.
 ///
-/// An unknown message must not be sent, because the peer would close the connection that all groups share. Dropping it is
-/// safe: a leader that gets no response retries after a heartbeat.
+/// A message that the peer cannot decode must not be sent, because the peer would close the connection that all groups share.
+/// Dropping it is safe: a leader that gets no response retries after a heartbeat.
 pub fn is_known(message: &Message, minor: u16) -> bool {
     let since = match message {
         Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => NO_SPACE_SINCE_MINOR,
@@ -102,12 +105,12 @@ pub fn is_known(message: &Message, minor: u16) -> bool {
 /// Writes a message to `meta`, and its blocks to `blocks`.
 pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
     meta.put_u32_le(item.group.0);
-    // A refused proposal carries its reason in the term field: see `REASONS`.
+    // A refused proposal carries its reason in the term field: see `PROPOSAL_REFUSALS`.
     meta.put_u64_le(match &item.message {
         Message::ProposeResponse {
             outcome: Err(reason),
             ..
-        } => encode_reason(*reason),
+        } => encode_proposal_refusal(*reason),
         _ => item.term.0,
     });
     match &item.message {
@@ -166,7 +169,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             outcome,
         } => {
             put_kind(meta, PROPOSE_RESPONSE, &[*first_request, u64::from(*count)]);
-            put_numbers(meta, &[outcome.unwrap_or_default().0]);
+            put_numbers(meta, &[outcome.unwrap_or_default().0]); // index 0 marks a refusal
         }
         Message::ReadIndex { request } => put_kind(meta, READ_INDEX, &[*request]),
         Message::ReadIndexResponse { request, index } => {
@@ -178,9 +181,9 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
         Message::Removed {
             membership,
             applied,
-        } => put_membership(meta, REMOVED, *applied, membership),
+        } => put_removed(meta, *applied, membership),
         Message::Join(request) => put_join(meta, request),
-        Message::JoinRefused(reason) => put_refusal(meta, *reason),
+        Message::JoinRefused(reason) => put_join_refusal(meta, *reason),
     }
 }
 
@@ -203,14 +206,14 @@ fn put_append_response(meta: &mut BytesMut, response: AppendResponse) {
 }
 
 /// Decodes the fields of a response to an append. `kind` is one of the four `APPEND_*` kinds, and has already been read.
-fn append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> {
-    let first = Index(u64(meta)?);
+fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> {
+    let index = Index(u64(meta)?); // the first field of all four kinds
     Ok(match kind {
-        APPEND_ACCEPTED => AppendResponse::Accepted { last: first },
-        APPEND_NO_SPACE => AppendResponse::NoRoom { last: first },
-        APPEND_STATE_MISSING => AppendResponse::StateMissing { from: first },
+        APPEND_ACCEPTED => AppendResponse::Accepted { last: index },
+        APPEND_NO_SPACE => AppendResponse::NoRoom { last: index },
+        APPEND_STATE_MISSING => AppendResponse::StateMissing { from: index },
         _ => AppendResponse::Rejected {
-            prev: first,
+            prev: index,
             hint_index: Index(u64(meta)?),
             hint_term: Term(u64(meta)?),
             last: Index(u64(meta)?),
@@ -223,13 +226,13 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     let group = GroupId(u32(meta)?);
     let mut term = Term(u64(meta)?);
     let message = match u8(meta)? {
-        PRE_VOTE => Message::PreVote(vote(meta)?),
-        REQUEST_VOTE => Message::RequestVote(vote(meta)?),
+        PRE_VOTE => Message::PreVote(take_vote(meta)?),
+        REQUEST_VOTE => Message::RequestVote(take_vote(meta)?),
         PRE_VOTE_RESPONSE => Message::PreVoteResponse {
-            granted: flag(meta)?,
+            granted: take_flag(meta)?,
         },
         REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
-            granted: flag(meta)?,
+            granted: take_flag(meta)?,
             last_index: Index(u64(meta)?),
             last_term: Term(u64(meta)?),
         },
@@ -240,7 +243,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             blocks: take_blocks(meta, blocks)?,
         },
         kind @ (APPEND_ACCEPTED | APPEND_REJECTED | APPEND_STATE_MISSING | APPEND_NO_SPACE) => {
-            Message::AppendEntriesResponse(append_response(kind, meta)?)
+            Message::AppendEntriesResponse(take_append_response(kind, meta)?)
         }
         HEARTBEAT => Message::Heartbeat {
             commit: Index(u64(meta)?),
@@ -255,7 +258,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
         },
         INSTALL_SNAPSHOT => {
             let (index, term) = (Index(u64(meta)?), Term(u64(meta)?));
-            let membership = membership(meta)?;
+            let membership = take_membership(meta)?;
             let snapshot = Snapshot {
                 index,
                 term,
@@ -290,7 +293,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             let count = u32::try_from(u64(meta)?).map_err(|_| Error::Malformed("count"))?;
             // Index 0 marks a refusal, whose reason is in the term field.
             let outcome = match Index(u64(meta)?) {
-                Index::ZERO => Err(decode_reason(std::mem::take(&mut term))),
+                Index::ZERO => Err(decode_proposal_refusal(std::mem::take(&mut term))),
                 index => Ok(index),
             };
             Message::ProposeResponse {
@@ -303,7 +306,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
             request: u64(meta)?,
         },
         READ_INDEX_RESPONSE => {
-            let confirmed = flag(meta)?;
+            let confirmed = take_flag(meta)?;
             let request = u64(meta)?;
             let index = Index(u64(meta)?);
             Message::ReadIndexResponse {
@@ -311,7 +314,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
                 index: confirmed.then_some(index),
             }
         }
-        kind => membership_message(kind, meta)?,
+        kind => take_membership_message(kind, meta)?,
     };
     Ok(Item {
         group,
@@ -320,20 +323,20 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
     })
 }
 
-/// Decodes a message about group membership.
-fn membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
+/// Decodes the remaining kinds of message, which concern group membership. Fails for an unknown kind.
+fn take_membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
     Ok(match kind {
         AM_I_MEMBER => Message::AmIMember,
         REMOVED => {
             let applied = Index(u64(meta)?);
-            let membership = membership(meta)?;
+            let membership = take_membership(meta)?;
             Message::Removed {
                 membership: membership.into(),
                 applied,
             }
         }
-        JOIN => Message::Join(Box::new(join(meta)?)),
-        JOIN_REFUSED => Message::JoinRefused(refusal(meta)?),
+        JOIN => Message::Join(Box::new(take_join(meta)?)),
+        JOIN_REFUSED => Message::JoinRefused(take_join_refusal(meta)?),
         _ => return Err(Error::Malformed("unknown kind of message")),
     })
 }
@@ -345,7 +348,7 @@ pub fn weight(message: &Message) -> usize {
 
 fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
     put_kind(meta, PROPOSE, &[first_request]);
-    meta.put_u32_le(length(payloads.len()));
+    meta.put_u32_le(to_u32(payloads.len()));
     for payload in payloads {
         put_bytes(meta, payload);
     }
@@ -353,9 +356,9 @@ fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
 
 /// Writes the count and the lengths of the blocks to `meta`, and appends the blocks themselves to `blocks`.
 fn put_blocks(meta: &mut BytesMut, sent: &[Block], blocks: &mut Vec<Bytes>) {
-    meta.put_u32_le(length(sent.len()));
+    meta.put_u32_le(to_u32(sent.len()));
     for block in sent {
-        meta.put_u32_le(length(block.bytes().len()));
+        meta.put_u32_le(to_u32(block.bytes().len()));
         blocks.push(block.bytes().clone());
     }
 }
@@ -374,7 +377,7 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
 ///
 /// A refusal has no field for a reason, because protocol version 2.0 had none. A peer of that version ignores the term of a refusal,
 /// so the code travels in the term field. Codes count down from `u64::MAX`, which no real term reaches.
-const REASONS: [Refusal; 5] = [
+const PROPOSAL_REFUSALS: [Refusal; 5] = [
     Refusal::NoLeader,
     Refusal::Busy,
     Refusal::Transferring,
@@ -382,16 +385,16 @@ const REASONS: [Refusal; 5] = [
     Refusal::DiskFull,
 ];
 
-fn encode_reason(reason: Refusal) -> u64 {
-    let at = REASONS.iter().position(|&known| known == reason);
+fn encode_proposal_refusal(reason: Refusal) -> u64 {
+    let at = PROPOSAL_REFUSALS.iter().position(|&known| known == reason);
     u64::MAX - at.unwrap_or_default() as u64
 }
 
 /// Decodes the reason in a refusal's term field. An older peer sends a real term, and a newer one may send an unknown code.
 /// Both decode as `NoLeader`, which lets the proposer retry.
-fn decode_reason(term: Term) -> Refusal {
+fn decode_proposal_refusal(term: Term) -> Refusal {
     let at = usize::try_from(u64::MAX - term.0).ok();
-    let known = at.and_then(|at| REASONS.get(at)).copied();
+    let known = at.and_then(|at| PROPOSAL_REFUSALS.get(at)).copied();
     known.unwrap_or(Refusal::NoLeader)
 }
 
@@ -403,9 +406,9 @@ fn put_join(meta: &mut BytesMut, request: &JoinRequest) {
     put_bytes(meta, &Membership::new(joiner.into()).encode());
 }
 
-fn join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
+fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     let incarnation = u64(meta)?;
-    let mut joiner = membership(meta)?.members.into_iter();
+    let mut joiner = take_membership(meta)?.members.into_iter();
     match (joiner.next(), joiner.next()) {
         (Some((node, member)), None) => Ok(JoinRequest {
             node,
@@ -416,12 +419,12 @@ fn join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     }
 }
 
-fn put_membership(meta: &mut BytesMut, kind: u8, at: Index, membership: &Membership) {
-    put_kind(meta, kind, &[at.0]);
+fn put_removed(meta: &mut BytesMut, applied: Index, membership: &Membership) {
+    put_kind(meta, REMOVED, &[applied.0]);
     put_bytes(meta, &membership.encode());
 }
 
-fn put_refusal(meta: &mut BytesMut, reason: JoinRefusal) {
+fn put_join_refusal(meta: &mut BytesMut, reason: JoinRefusal) {
     meta.put_u8(JOIN_REFUSED);
     meta.put_u8(match reason {
         JoinRefusal::TooManyMembers => 1,
@@ -432,7 +435,7 @@ fn put_refusal(meta: &mut BytesMut, reason: JoinRefusal) {
     });
 }
 
-fn refusal(meta: &mut Bytes) -> Result<JoinRefusal, Error> {
+fn take_join_refusal(meta: &mut Bytes) -> Result<JoinRefusal, Error> {
     match u8(meta)? {
         1 => Ok(JoinRefusal::TooManyMembers),
         2 => Ok(JoinRefusal::OtherRole),
@@ -443,7 +446,7 @@ fn refusal(meta: &mut Bytes) -> Result<JoinRefusal, Error> {
     }
 }
 
-fn membership(meta: &mut Bytes) -> Result<Membership, Error> {
+fn take_membership(meta: &mut Bytes) -> Result<Membership, Error> {
     let membership = Membership::decode(&take_bytes(meta)?);
     membership.map_err(|_| Error::Malformed("membership"))
 }
@@ -468,7 +471,7 @@ fn put_numbers(meta: &mut BytesMut, numbers: &[u64]) {
 
 /// Writes `bytes` with a length prefix.
 fn put_bytes(meta: &mut BytesMut, bytes: &[u8]) {
-    meta.put_u32_le(length(bytes.len()));
+    meta.put_u32_le(to_u32(bytes.len()));
     meta.put_slice(bytes);
 }
 
@@ -482,12 +485,12 @@ fn take_bytes(meta: &mut Bytes) -> Result<Bytes, Error> {
 
 /// Converts a length or a count to the width in which it is encoded.
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
-fn length(length: usize) -> u32 {
+fn to_u32(length: usize) -> u32 {
     u32::try_from(length).expect("blocks, payloads and frames are far below 4 GiB")
 }
 
-fn vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
-    let transfer = flag(meta)?;
+fn take_vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
+    let transfer = take_flag(meta)?;
     Ok(VoteRequest {
         last_index: Index(u64(meta)?),
         last_term: Term(u64(meta)?),
@@ -542,7 +545,7 @@ pub(crate) fn take_count(meta: &mut Bytes, min_item_bytes: usize) -> Result<usiz
     Ok(count)
 }
 
-fn flag(meta: &mut Bytes) -> Result<bool, Error> {
+fn take_flag(meta: &mut Bytes) -> Result<bool, Error> {
     match u8(meta)? {
         0 => Ok(false),
         1 => Ok(true),

@@ -1,5 +1,7 @@
 //! Runs the connection that carries the Raft messages between this node and one peer. It reads and writes frames until it fails, or
 //! until a newer connection replaces it. A *frame* is a batch of messages with one header. An empty frame is a *ping*.
+//!
+//! A *link* is this node's state for one peer, including the send queue. It outlives its connections.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,22 +20,21 @@ use crate::error::Error;
 use crate::frame::{self, HEADER_BYTES};
 use crate::frame_writer::FrameWriter;
 use crate::handshake::{FREQUENT_PINGS_SINCE_MINOR, Peer};
-use crate::link::{Common, Link};
+use crate::link::{Common, Link, TakenItems};
 use crate::stream::{Reader, Stream, Writer};
 use crate::woken::when_woken;
 
-/// The size of the receive buffer. One read can fill it with several small frames.
-const READ_BYTES: usize = 64 << 10;
-/// The receive buffer grows by at most this much ahead of what has arrived.
-const READ_AHEAD_BYTES: usize = 256 << 10;
+/// The normal size of the receive buffer. One read can fill it with several small frames.
+const BASE_BUFFER_BYTES: usize = 64 << 10;
+/// The step in which the receive buffer grows for a long frame, and in which its memory is charged to the budget.
+const GROWTH_STEP_BYTES: usize = 256 << 10;
 /// The time limit for writing one frame, as a multiple of the setting `silence_timeout`. The limit for reading one is twice that.
-const FRAME_TIMEOUTS: u32 = 4;
+const FRAME_TIMEOUT_FACTOR: u32 = 4;
 
 /// Exchanges messages until the connection ends, and then reports the end to `link`.
 ///
-/// A link is this node's state for one peer, and outlives its connections. `generation` is this connection's number within the link.
-/// `peer` holds what the peer has sent in the handshake: its minor protocol version, and its *incarnation* (the id of its data
-/// directory). `chain` is the peer's certificate chain.
+/// `generation` is this connection's serial number within the link. `peer` holds what the peer has sent in the handshake, such as its
+/// minor protocol version and its *incarnation* (the id of its data directory).
 pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     let Stream {
         reader,
@@ -48,10 +49,9 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     } else {
         common.config.ping_period
     };
-    // Besides the writer, three events end the connection: the peer is banned or its certificate becomes invalid, the cluster records
-    // another incarnation for it, or a newer connection replaces this one.
-    // These futures wake rarely compared with reads. `when_woken` keeps each read from polling them.
-    let other_tasks = async {
+    // The connection ends if a read or a write fails, if the peer is no longer admitted, if the cluster records another incarnation
+    // for the peer, or if a newer connection replaces this one.
+    let all_but_reads = async {
         tokio::select! {
             result = write_frames(writer, link, generation, ping_period) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
@@ -59,9 +59,10 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
             () = link.replaced(generation) => Err(Error::Replaced(link.node)),
         }
     };
+    // Reads wake this task most often. `when_woken` polls the other futures only if one of them has caused the wake-up.
     let result = tokio::select! {
         result = read_frames(reader, link, peer.incarnation) => result,
-        result = when_woken(other_tasks) => result,
+        result = when_woken(all_but_reads) => result,
     };
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
 }
@@ -87,25 +88,26 @@ async fn write_frames(
     let mut ping_at = Instant::now() + ping_period;
     loop {
         let mut frame_writer = shared.lock().await;
-        let filled = loop {
+        // The inner loop writes frames until neither a message nor a ping is due.
+        let wake_task = loop {
             let flushed = timeout(
-                config.silence_timeout * FRAME_TIMEOUTS,
+                config.silence_timeout * FRAME_TIMEOUT_FACTOR,
                 frame_writer.flush(),
             );
             flushed.await.map_err(|_| Error::Silent)??;
             match link.take_items(generation, &mut frame_writer.items)? {
-                None => {} // messages were taken, and `put` encodes them as the next frame
-                // The queue is empty. `filled` is notified when it gets a message.
-                Some(filled) if Instant::now() < ping_at => break filled,
-                Some(_) => link.on_idle(), // a ping is due, which `put` encodes for an empty list
+                TakenItems::Messages => {}
+                TakenItems::Nothing { wake_task } if Instant::now() < ping_at => break wake_task,
+                TakenItems::Nothing { .. } => link.on_idle(), // a ping is due
             }
+            // `put` encodes the taken messages as a frame, or a ping if there are none.
             frame_writer.put(|item| link.on_oversized(item));
             ping_at = Instant::now() + ping_period;
         };
         drop(frame_writer);
         // The task sleeps until a message is queued, a message that was held back for batching is due, or a ping is due.
         let deadline = link.deadline().map_or(ping_at, |due| due.min(ping_at));
-        timeout_at(deadline, filled.notified()).await.ok();
+        timeout_at(deadline, wake_task.notified()).await.ok();
     }
 }
 
@@ -129,11 +131,11 @@ async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Resul
         let body_bytes = header.meta_bytes + header.block_bytes;
         if buffer.len() < body_bytes {
             let filling = fill(&mut reader, &mut buffer, body_bytes, silence, receiving);
-            let filled = timeout(silence * 2 * FRAME_TIMEOUTS, filling).await;
+            let filled = timeout(silence * 2 * FRAME_TIMEOUT_FACTOR, filling).await;
             filled.map_err(|_| Error::Silent)??;
         }
         let body = buffer.split_to(body_bytes).freeze();
-        if body_bytes > READ_BYTES && buffer.is_empty() {
+        if body_bytes > BASE_BUFFER_BYTES && buffer.is_empty() {
             buffer = BytesMut::new(); // an idle connection does not keep its last large frame
         }
         let received = (HEADER_BYTES + body_bytes) as u64;
@@ -178,16 +180,17 @@ pub(crate) async fn fill(
 ) -> Result<(), Error> {
     let mut charges = Vec::new();
     while buffer.len() < bytes {
-        while charges.len() < buffer.len() / READ_AHEAD_BYTES {
-            charges.push(budget.take(READ_AHEAD_BYTES).ok_or(Error::Overloaded)?);
+        while charges.len() < buffer.len() / GROWTH_STEP_BYTES {
+            charges.push(budget.take(GROWTH_STEP_BYTES).ok_or(Error::Overloaded)?);
         }
-        let missing = (bytes - buffer.len()).min(READ_AHEAD_BYTES);
-        // A nearly empty buffer is also given space for the following frames, so that one read can take several. To save allocations,
-        // that space is renewed only when less than a quarter of it is left. A buffer that already holds `READ_BYTES` gets no extra
-        // space, because growing it would copy a long frame.
-        let following = READ_BYTES.saturating_sub(buffer.len());
-        if buffer.capacity() - buffer.len() < missing.max(following / 4) {
-            buffer.reserve(missing.max(following));
+        let missing = (bytes - buffer.len()).min(GROWTH_STEP_BYTES);
+        // Space beyond `missing` lets one read take several small frames, so the buffer is topped up to its base size. To save
+        // allocations, that happens only when less than a quarter of the top-up is still free. A buffer that already holds its base
+        // size gets no such space, because growing it would copy a long frame.
+        let top_up = BASE_BUFFER_BYTES.saturating_sub(buffer.len());
+        let free = buffer.capacity() - buffer.len();
+        if free < missing.max(top_up / 4) {
+            buffer.reserve(missing.max(top_up));
         }
         let read = timeout(silence, reader.read_buf(buffer)).await;
         if read.map_err(|_| Error::Silent)?? == 0 {
@@ -230,7 +233,7 @@ mod tests {
         let (mut reader, mut buffer) = (Arrived(vec![0; 1000], 0), BytesMut::new());
         let filled = fill(&mut reader, &mut buffer, 80 << 20, TIMEOUT, &Budget::new(0)).await;
         assert!(matches!(filled, Err(Error::Closed)));
-        assert!(buffer.capacity() <= 2 * READ_AHEAD_BYTES);
+        assert!(buffer.capacity() <= 2 * GROWTH_STEP_BYTES);
     }
 
     #[tokio::test]
@@ -242,7 +245,7 @@ mod tests {
         };
         let other_frames = budget.take(4 << 20);
         assert!(matches!(receive(4 << 20).await, Err(Error::Overloaded)));
-        receive(READ_AHEAD_BYTES).await.expect("a small frame");
+        receive(GROWTH_STEP_BYTES).await.expect("a small frame");
         drop(other_frames);
         for _ in 0..4 {
             receive(4 << 20)

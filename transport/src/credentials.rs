@@ -5,7 +5,7 @@
 //! clusters, and because one node must not impersonate another. [`PeerCheck`] can select a check of the host instead, or none.
 //!
 //! A certificate names a node with a URI among its subject alternative names. The URI stands either for one node id
-//! ([`node_uri`]), or for all node ids that one machine gets over time ([`seat_uri`]).
+//! ([`node_uri`]), or for a *seat*: all node ids that one machine gets over time ([`seat_uri`]).
 //!
 //! Each end states its node id in the *hello*, its first message on a connection:
 //!
@@ -65,6 +65,7 @@ pub struct Ends {
     pub acceptor: TlsAcceptor,
     /// The configuration for outgoing connections.
     pub connector: TlsConnector,
+    /// Verifies a peer's certificate chain outside of a TLS handshake.
     verifier: Arc<dyn ClientCertVerifier>,
     /// What a peer's certificate must name: its node id, its host, or nothing.
     pub(crate) check: Arc<PeerCheck>,
@@ -76,12 +77,12 @@ pub struct Ends {
 impl Ends {
     /// Checks that a peer's chain leads to a trusted CA, is currently valid, and is not revoked.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
-        let (own, others) = chain
+        let (leaf, intermediates) = chain
             .split_first()
             .ok_or(TlsError::NoCertificatesPresented)?;
         let verified = self
             .verifier
-            .verify_client_cert(own, others, UnixTime::now());
+            .verify_client_cert(leaf, intermediates, UnixTime::now());
         verified.map(drop)
     }
 }
@@ -113,20 +114,20 @@ impl Credentials {
                     PeerCheck::Host(host) => host.dialling.clone(),
                     PeerCheck::Node | PeerCheck::Nothing => None,
                 };
-                let build = move |files: &CertificateFiles, found| {
-                    build_ends(files, found, &own_uris, &check)
+                let build = move |files: &CertificateFiles, parsed| {
+                    build_ends(files, parsed, &own_uris, &check)
                 };
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
-                // The main configurations are built in the same way, and also refer to those for outgoing connections.
-                let build = move |files: &CertificateFiles, found| {
+                // The node's main files are built in the same way. Each reload of them keeps the same `dialling`.
+                let build_main = move |files: &CertificateFiles, parsed| {
                     Ok(Ends {
                         dialling: dialling.clone(),
-                        ..build(files, found)?
+                        ..build(files, parsed)?
                     })
                 };
-                Self::Certificates(Renewed::open(files.clone(), build)?)
+                Self::Certificates(Renewed::open(files.clone(), build_main)?)
             }
         })
     }
@@ -174,21 +175,18 @@ pub fn check_identity(
     check_uri(certificate, &uris(cluster_id, node))
 }
 
-/// Checks that a certificate has one of two URIs: that of the node (`expected`), or that of its seat.
-fn check_uri(
-    certificate: &CertificateDer<'_>,
-    [expected, seat]: &[String; 2],
-) -> Result<(), Error> {
+/// Checks that a certificate has one of two URIs: that of the node, or that of its seat.
+fn check_uri(certificate: &CertificateDer<'_>, [node, seat]: &[String; 2]) -> Result<(), Error> {
     let parsed = webpki::EndEntityCert::try_from(certificate);
     let found: Vec<&str> = match &parsed {
         Ok(certificate) => certificate.valid_uri_names().collect(),
         Err(_) => Vec::new(),
     };
-    if found.iter().any(|uri| uri == expected || uri == seat) {
+    if found.iter().any(|uri| uri == node || uri == seat) {
         return Ok(());
     }
     Err(Error::Identity {
-        expected: expected.clone(),
+        expected: node.clone(),
         found: match found.as_slice() {
             [] => "no node".to_owned(),
             found => found.join(", ").escape_debug().to_string(),
@@ -200,7 +198,7 @@ fn check_uri(
 /// certificate. `own_uris` holds the URIs of this node and of its seat.
 fn build_ends(
     files: &CertificateFiles,
-    found: Certificates,
+    parsed: Certificates,
     own_uris: &[String; 2],
     check: &Arc<PeerCheck>,
 ) -> Result<Ends, CertificateError> {
@@ -211,7 +209,7 @@ fn build_ends(
         verifier,
         only_restricts,
         ..
-    } = found;
+    } = parsed;
     let (verifier, server_verifier) = match authorities.zip(verifier) {
         _ if **check == PeerCheck::Nothing => AnyCertificate::verifiers(),
         Some((authorities, verifier)) => {
@@ -223,17 +221,18 @@ fn build_ends(
             return Err(files.certificate.unusable(reason));
         }
     };
-    // `chain[0]` is this node's own certificate. It must pass the checks that peers will run: first the name, and below the chain.
+    // `chain[0]` is this node's own certificate. Peers will check that it names this node.
     if **check == PeerCheck::Node {
         check_uri(&chain[0], own_uris).map_err(|error| files.certificate.unusable(error))?;
     }
     let provider = provider();
-    let unusable = |error| files.key.unusable(error);
+    let key_error = |error| files.key.unusable(error);
 
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder
         .with_protocol_versions(&[&TLS13])
-        .map_err(unusable)?;
+        .map_err(key_error)?;
+    // Peers will also verify this node's chain against the CAs and their revocation lists.
     match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => {}
         // `only_restricts` marks a reload that can only reduce trust: this node's certificate is unchanged, and no CA is new. Such
@@ -255,19 +254,19 @@ fn build_ends(
     let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
     let mut server = builder
         .with_single_cert(chain.clone(), key.clone_key())
-        .map_err(unusable)?;
+        .map_err(key_error)?;
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
     let builder = ClientConfig::builder_with_provider(provider);
     let builder = builder
         .with_protocol_versions(&[&TLS13])
-        .map_err(unusable)?;
+        .map_err(key_error)?;
     let builder = builder.dangerous();
     let builder = builder.with_custom_certificate_verifier(server_verifier);
     let mut client = builder
         .with_client_auth_cert(chain, key)
-        .map_err(unusable)?;
+        .map_err(key_error)?;
     client.resumption = Resumption::disabled();
     client.enable_sni = false;
     Ok(Ends {

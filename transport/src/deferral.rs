@@ -1,15 +1,16 @@
 //! Delays messages that no client waits for, so that several messages share one frame and one fsync on the peer.
 //!
-//! The sender marks each message as *urgent* or *deferred*. A frame is a batch of messages from the connection's send queue. An
-//! urgent message causes a frame to be sent at once. A deferred message waits in one of two places:
+//! The sender marks each message as *urgent* or *deferred*. A *frame* is a batch of messages from the connection's send queue. An
+//! urgent message causes a frame to be sent at once. A deferred message waits for at most [`DELAY`], in one of two places:
 //!
-//! - A message that makes the peer sync its log is **held** outside the send queue, and so are the later deferred data messages
-//!   of its Raft group, which must keep their order. An urgent message releases all held messages into the queue if it belongs to
-//!   one of their groups, or if it makes the peer sync anyway.
-//! - Any other message enters the send queue, and is sent with the next frame.
+//! - It is **held** outside the send queue if it makes the peer sync its log. A later data message (an append or a proposal) of
+//!   the same Raft group is held too, to keep their order.
+//! - Otherwise it is **queued**, and is sent with the next frame.
 //!
-//! No message waits longer than [`DELAY`]. The connection is *idle* if it has had no deferred message for that long. The first
-//! deferred message on an idle connection is sent at once, because another one is unlikely to follow in time.
+//! An urgent message releases all held messages into the queue if it makes the peer sync anyway, or if its group has a held message.
+//!
+//! The connection is *idle* if it has had no deferred message for [`DELAY`]. The first deferred message on an idle connection is
+//! sent at once, because another one is unlikely to follow in time.
 
 use std::time::Duration;
 
@@ -32,12 +33,13 @@ pub(crate) struct Deferral {
     /// The held messages, oldest first.
     held: Vec<Item>,
     /// The total size of `held`, as [`weight`] measures it.
-    bytes: usize,
+    held_bytes: usize,
     /// When the oldest held message was deferred.
     held_since: Option<Instant>,
     /// When the oldest deferred message in the send queue was deferred.
     queued_since: Option<Instant>,
-    /// When the last message was deferred, or `None` if the connection is idle. While this is set, [`Self::deadline`] is set too.
+    /// When the last message was deferred, or `None` if the connection is idle. [`Self::deadline`] includes it, so that the
+    /// timer detects when the connection becomes idle.
     last_deferred_at: Option<Instant>,
     /// Whether the send queue has a message that cannot wait.
     is_due: bool,
@@ -55,7 +57,8 @@ impl Deferral {
         times.into_iter().flatten().min().map(|since| since + DELAY)
     }
 
-    /// Queues a message that must be sent at once. Fails if the queue's lane (its part for control or for data messages) is full.
+    /// Queues a message that must be sent at once. The queue has one *lane* for control messages and one for data messages.
+    /// The call fails if the message's lane is full.
     pub fn push_urgent(
         &mut self,
         item: Item,
@@ -77,17 +80,17 @@ impl Deferral {
         config: &Config,
         now: Instant,
     ) -> Result<(), LaneFull> {
-        let bytes = self.bytes + weight(&item.message);
-        let is_first = self.last_deferred_at.replace(now).is_none();
+        let bytes_with_item = self.held_bytes + weight(&item.message);
+        let was_idle = self.last_deferred_at.replace(now).is_none();
         let is_full = self.held.len() >= MAX_HELD_MESSAGES
-            || bytes + queue.bytes() > MAX_HELD_BYTES.min(config.queue_bytes);
-        if is_first || is_full {
+            || bytes_with_item + queue.bytes() > MAX_HELD_BYTES.min(config.queue_bytes);
+        if was_idle || is_full {
             return self.push_urgent(item, queue, config);
         }
         let is_data = Lane::of(&item.message) == Lane::Data;
         if needs_sync(&item.message) || (is_data && self.holds_group_of(&item)) {
             self.held_since.get_or_insert(now);
-            self.bytes = bytes;
+            self.held_bytes = bytes_with_item;
             self.held.push(item);
             return Ok(());
         }
@@ -109,7 +112,8 @@ impl Deferral {
     pub fn take(&mut self, queue: &mut Queue, items: &mut Vec<Item>, frame_bytes: usize) {
         if self.is_due {
             queue.take_into(items, frame_bytes);
-            (self.is_due, self.queued_since) = (queue.bytes() > 0, None);
+            self.is_due = queue.bytes() > 0;
+            self.queued_since = None;
         }
     }
 
@@ -122,8 +126,9 @@ impl Deferral {
         for item in self.held.drain(..) {
             queue.push_data(item);
         }
-        self.bytes = 0;
-        (self.is_due, self.held_since) = (true, None);
+        self.held_bytes = 0;
+        self.held_since = None;
+        self.is_due = true;
     }
 }
 
@@ -255,7 +260,7 @@ mod tests {
                 }
                 timer = timer.or(sender.deferral.deadline());
                 assert!(waiting.iter().all(|sent| sent.2 > now), "seed {seed}");
-                assert!(sender.deferral.bytes <= MAX_HELD_BYTES);
+                assert!(sender.deferral.held_bytes <= MAX_HELD_BYTES);
             }
             assert_eq!(timer, None, "an idle connection has no timer");
         }

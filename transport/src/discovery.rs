@@ -39,11 +39,13 @@ use crate::handshake::{self, to_dialable};
 use crate::link::Common;
 use crate::{inquiry, introduce};
 
-/// The prefix of a visit's request and response. The application's requests are protobuf messages, which never begin with a zero
-/// byte. An older release passes the request to its application, which therefore treats it as unknown.
+/// The prefix of a visit's request and response. An older release does not know the prefix, and passes the request to its
+/// application. The application treats it as unknown, because its own requests are protobuf messages, which never begin with a zero byte.
 pub(crate) const TAG: &[u8] = b"\0addresses";
-/// The minimum and the maximum interval between two rounds of visits.
-const RETRY_INTERVALS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(8)];
+/// The interval after the first round of visits. It doubles with each round.
+const FIRST_INTERVAL: Duration = Duration::from_millis(250);
+/// The maximum interval between two rounds of visits.
+const MAX_INTERVAL: Duration = Duration::from_secs(8);
 /// The maximum number of visits in one round. Each response can name further addresses.
 const MAX_VISITS: usize = 1024;
 
@@ -57,30 +59,36 @@ struct Visit {
 
 /// Visits addresses until each node in the address book has been reached. `seeds` are further addresses to try.
 pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>) {
-    let (book, own) = (&common.admission.book, common.config.node);
-    let mut unreached: BTreeSet<NodeId> =
-        book.all().into_keys().filter(|node| *node != own).collect();
-    seeds.extend(book.best(own)); // a peer may have this node's former address
+    let (book, own_id) = (&common.admission.book, common.config.node);
+    let mut unreached: BTreeSet<NodeId> = book
+        .all()
+        .into_keys()
+        .filter(|node| *node != own_id)
+        .collect();
+    seeds.extend(book.best(own_id)); // a peer may have this node's former address
     let (mut visits, mut tried) = (JoinSet::new(), Vec::new());
-    let (mut due, mut interval) = (Instant::now(), RETRY_INTERVALS[0]);
+    let (mut next_round_at, mut interval) = (Instant::now(), FIRST_INTERVAL);
     while !unreached.is_empty() {
         let mut addresses = Vec::new();
         tokio::select! {
-            () = sleep_until(due) => {
+            () = sleep_until(next_round_at) => {
                 // A new round visits each unreached peer, and one random reached peer, which may know newer addresses.
                 let mut peers = book.all();
-                peers.remove(&own);
+                peers.remove(&own_id);
                 unreached.retain(|node| peers.contains_key(node));
                 addresses.extend(unreached.iter().filter_map(|node| peers.remove(node)));
                 addresses.extend(peers.into_values().choose(&mut rand::rng()));
                 // The first round skips the seeds, because they are needed only if a node has moved or is down.
-                if interval > RETRY_INTERVALS[0] {
+                let is_first_round = interval == FIRST_INTERVAL;
+                if !is_first_round {
                     addresses.extend(seeds.iter().cloned());
                 }
                 tried = vec![common.own.clone()]; // this node's own address counts as tried, so that it is never visited
-                (due, interval) = (Instant::now() + interval, (2 * interval).min(RETRY_INTERVALS[1]));
+                next_round_at = Instant::now() + interval;
+                interval = (2 * interval).min(MAX_INTERVAL);
             }
             Some(ended) = visits.join_next() => {
+                // The responder counts as reached. Its addresses of unreached peers are visited in the same round.
                 if let Ok(Some(Visit { node: visited, others })) = ended {
                     unreached.retain(|node| Some(*node) != visited);
                     addresses.extend(unreached.iter().filter_map(|node| others.get(node).cloned()));

@@ -24,13 +24,13 @@
 //!
 //! # Who may connect
 //!
-//! `common.admission` decides which peers may connect. It also holds the state for dialling them.
+//! The module `admission` decides which peers may connect. The handshake exchanges the data for two of its rules:
 //!
 //! - Two processes must not run under one node id, for example on copies of one disk, because both would vote as that node. The
 //!   other process with this node's id is called its *twin*. The ends exchange random process ids to detect one.
-//! - A cluster may register its nodes in a metadata group, which is called the *directory* and is unrelated to the file system.
-//! - A registered node is *enrolled*. It has a [`Roster`](multiraft_engine::enrolment::Roster), which lists the incarnation of
-//!   each registered node. Except for inquiries, an enrolled node accepts only the peers that its roster admits.
+//! - A cluster may register its nodes in a metadata group, which is called the *directory* and is unrelated to the file system. A
+//!   registered node is *enrolled*, and has a [`Roster`](multiraft_engine::enrolment::Roster) with the incarnation of each registered
+//!   node. Except for inquiries, an enrolled node accepts only the peers that its roster admits.
 //!
 //! # Minor versions
 //!
@@ -39,7 +39,7 @@
 //! 1. Introductions.
 //! 2. The dialler of a connection for messages sends its own address after the hellos, encoded as in an introduction. The
 //!    acceptor might otherwise know only the connection's ephemeral source port.
-//! 3. Both ends of such a connection then send the address at which they serve clients, in the same encoding, with port 0 for
+//! 3. Both ends of a connection for messages then send the address at which they serve clients, in the same encoding, with port 0 for
 //!    none. The transport only stores it, for callers that list the members of a group.
 //! 4. An idle group may pause its heartbeats (`codec.rs`).
 //! 5. A group's preferred leader requests a leadership transfer (`codec.rs`).
@@ -76,6 +76,9 @@ const MAGIC: &[u8; 4] = b"MRFT";
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
 const MAJOR: u16 = 2;
 const MINOR: u16 = 8;
+/// The value of `to` in the hello of an inquiry that any node may answer.
+const ANY_NODE: u32 = 0;
+// The kinds of connection.
 const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
 const INTRODUCTION: u32 = 3;
@@ -99,6 +102,7 @@ const HAS_SECRET: u32 = 1 << 31;
 /// The size of a hello in bytes.
 pub const HELLO_BYTES: usize = 40;
 
+/// The first message of each end. The module's documentation has its layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Hello {
     major: u16,
@@ -171,20 +175,20 @@ pub async fn connect_for_messages(
     address: &PeerAddress,
 ) -> Result<(Stream, Peer), Error> {
     let connecting = async {
-        let (mut stream, mut theirs) = dial(common, peer, address, MESSAGES).await?;
-        if theirs.minor >= ADDRESS_SINCE_MINOR {
+        let (mut stream, mut peer_info) = dial(common, peer, address, MESSAGES).await?;
+        if peer_info.minor >= ADDRESS_SINCE_MINOR {
             let own = introduce::encode(&common.own);
             stream.writer.send(&own).await?;
         }
-        if theirs.minor >= CLIENT_ADDRESS_SINCE_MINOR {
+        if peer_info.minor >= CLIENT_ADDRESS_SINCE_MINOR {
             send_client_address(&mut stream, &common.config).await?;
-            theirs.client_address = read_address(&mut stream).await?;
+            peer_info.client_address = read_address(&mut stream).await?;
         }
         // The peer may have been banned, or its certificate revoked, during the handshake.
         common
             .admission
             .verify(&common.credentials, peer, &stream.chain)?;
-        Ok((stream, theirs))
+        Ok((stream, peer_info))
     };
     let result = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
     result.unwrap_or(Err(Error::Silent))
@@ -208,8 +212,8 @@ pub(crate) async fn connect_to_introduce(
     peer: NodeId,
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
-    let (stream, theirs) = dial(common, peer, address, INTRODUCTION).await?;
-    if theirs.minor < INTRODUCTIONS_SINCE_MINOR {
+    let (stream, peer_info) = dial(common, peer, address, INTRODUCTION).await?;
+    if peer_info.minor < INTRODUCTIONS_SINCE_MINOR {
         return Err(Error::Refused("its version knows no introductions"));
     }
     Ok(stream)
@@ -221,8 +225,8 @@ pub(crate) async fn connect_to_inquire(
     peer: NodeId,
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
-    let (stream, theirs) = dial(common, peer, address, INQUIRY).await?;
-    (theirs.minor >= INQUIRIES_SINCE_MINOR)
+    let (stream, peer_info) = dial(common, peer, address, INQUIRY).await?;
+    (peer_info.minor >= INQUIRIES_SINCE_MINOR)
         .then_some(stream)
         .ok_or(Error::Refused("its version knows no inquiries"))
 }
@@ -244,7 +248,7 @@ pub(crate) async fn connect_to_offer(
     peer: NodeId,
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
-    common.admission.check(peer)?;
+    common.admission.check_not_refused(peer)?;
     Ok(dial_address(common, Some(peer), address, INQUIRY).await?.0)
 }
 
@@ -258,28 +262,28 @@ async fn dial(
     address: &PeerAddress,
     kind: u32,
 ) -> Result<(Stream, Peer), Error> {
-    common.admission.check(peer)?;
+    common.admission.check_not_refused(peer)?;
     let book = &common.admission.book;
     let connect = |address: PeerAddress| {
         Box::pin(async move {
-            let (stream, _, theirs) = dial_address(common, Some(peer), &address, kind).await?;
-            if common.admission.is_in_roster(peer, theirs.incarnation) {
+            let (stream, _, peer_info) = dial_address(common, Some(peer), &address, kind).await?;
+            if common.admission.is_in_roster(peer, peer_info.incarnation) {
                 book.on_connected(peer, &address);
             }
-            Ok((stream, theirs))
+            Ok((stream, peer_info))
         })
     };
     let direct = Box::pin(book.dial(peer, address, connect));
-    let reverse = |stream| {
+    let over_standby = |stream| {
         Box::pin(async move {
-            let (stream, _, theirs) = initiate(common, Some(peer), stream, kind).await?;
-            Ok((stream, theirs))
+            let (stream, _, peer_info) = run_as_dialler(common, Some(peer), stream, kind).await?;
+            Ok((stream, peer_info))
         })
     };
     common
         .admission
         .standbys
-        .dial_with_fallback((peer, address), direct, reverse)
+        .dial_with_fallback((peer, address), direct, over_standby)
         .await
 }
 
@@ -293,7 +297,7 @@ async fn dial_address(
     let connect = |credentials: Credentials| {
         Box::pin(async move {
             let stream = Stream::dial(address, &credentials).await?;
-            initiate(common, expected, stream, kind).await
+            run_as_dialler(common, expected, stream, kind).await
         })
     };
     common
@@ -303,8 +307,9 @@ async fn dial_address(
         .await
 }
 
-/// Runs the dialler's side of the handshake. If `expected` is `None`, any node may respond.
-async fn initiate(
+/// Runs the dialler's side of the handshake. If `expected` is `None`, any node may respond. Returns the stream, and the id and the
+/// data of the node that has responded.
+async fn run_as_dialler(
     common: &Common,
     expected: Option<NodeId>,
     mut stream: Stream,
@@ -318,10 +323,10 @@ async fn initiate(
     if let Some(peer) = expected {
         stream.check_identity(config.cluster_id, peer)?;
     }
-    let ours = hello(common, expected.map_or(0, NodeId::get), kind);
+    let ours = own_hello(common, expected.map_or(ANY_NODE, NodeId::get), kind);
     stream.writer.send(&encode(ours)).await?;
     let theirs = read(&mut stream).await?;
-    check(config, theirs)?;
+    check_hello(config, theirs)?;
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
         // The acceptor has this node's id. With the same incarnation, this node has dialled itself. With another one, the dial has
@@ -336,7 +341,7 @@ async fn initiate(
             return Err(Error::Refused("its version knows no directory"));
         }
         (None, Some(peer)) => {
-            common.admission.check(peer)?;
+            common.admission.check_not_refused(peer)?;
             stream.check_identity(config.cluster_id, peer)?;
             peer
         }
@@ -354,37 +359,44 @@ async fn initiate(
     if let Some(secret) = credentials.secret() {
         prove_as_dialler(&mut stream, secret, [encode(ours), encode(theirs)]).await?;
     }
-    let mut theirs = theirs.peer();
-    if theirs.minor >= PROCESS_SINCE_MINOR {
-        send_process(&mut stream, common, &theirs).await?;
+    let mut peer_info = theirs.peer();
+    if peer_info.minor >= PROCESS_SINCE_MINOR {
+        send_process_and_directory(&mut stream, common, &peer_info).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        // Process id 0 means that a twin is already connected to the peer. This node thus detects the twin without reaching it.
+        // The acceptor responds with process id 0 if a twin of this node is already connected to it.
         if process.is_none() {
             common.admission.twin.on_duplicate_detected();
             return Err(Error::Duplicate(config.node));
         }
-        theirs.process = process;
+        peer_info.process = process;
     }
-    let directory = read_directory(&mut stream, &theirs).await?;
+    let directory = read_directory(&mut stream, &peer_info).await?;
     if kind != INQUIRY {
-        (common.admission).check_enrolment(peer, theirs.incarnation, directory)?;
+        (common.admission).check_enrolment(peer, peer_info.incarnation, directory)?;
     }
     common.admission.on_authenticated(peer, stream.remote);
-    Ok((stream, peer, theirs))
+    Ok((stream, peer, peer_info))
 }
 
 /// Sends this process's id, followed by the directory's id if the peer's version expects it.
-async fn send_process(stream: &mut Stream, common: &Common, peer: &Peer) -> Result<(), Error> {
+async fn send_process_and_directory(
+    stream: &mut Stream,
+    common: &Common,
+    peer_info: &Peer,
+) -> Result<(), Error> {
     let mut bytes = common.process.get().to_le_bytes().to_vec();
-    if peer.minor >= DIRECTORY_SINCE_MINOR {
+    if peer_info.minor >= DIRECTORY_SINCE_MINOR {
         bytes.put_u64_le(common.admission.directory().map_or(0, NonZeroU64::get));
     }
     Ok(stream.writer.send(&bytes).await?)
 }
 
 /// Reads the id of the directory in which the peer is enrolled. Returns `None` if it is not enrolled, or if its version sends no id.
-async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZeroU64>, Error> {
-    if peer.minor < DIRECTORY_SINCE_MINOR {
+async fn read_directory(
+    stream: &mut Stream,
+    peer_info: &Peer,
+) -> Result<Option<NonZeroU64>, Error> {
+    if peer_info.minor < DIRECTORY_SINCE_MINOR {
         return Ok(None);
     }
     Ok(NonZeroU64::new(stream.reader.read_u64_le().await?))
@@ -392,16 +404,16 @@ async fn read_directory(stream: &mut Stream, peer: &Peer) -> Result<Option<NonZe
 
 /// Runs the handshake on an incoming connection. The dialler gets a hello even if it is refused.
 ///
-/// `connected` returns the process id of a node that already has a connection for messages to this node.
+/// `connected_process` returns the process id of a node that already has a connection for messages to this node.
 pub async fn accept(
     stream: TcpStream,
     common: &Common,
-    connected: impl FnOnce(NodeId) -> Option<NonZeroU64>,
+    connected_process: impl FnOnce(NodeId) -> Option<NonZeroU64>,
 ) -> Result<(Stream, Accepted), Error> {
     respond(
         receive(stream, &common.credentials).await?,
         common,
-        connected,
+        connected_process,
     )
     .await
 }
@@ -420,14 +432,14 @@ pub(crate) async fn receive(
 pub(crate) async fn respond(
     (mut stream, theirs): (Stream, Hello),
     common: &Common,
-    connected: impl FnOnce(NodeId) -> Option<NonZeroU64>,
+    connected_process: impl FnOnce(NodeId) -> Option<NonZeroU64>,
 ) -> Result<(Stream, Accepted), Error> {
     let Common {
         config,
         credentials,
         ..
     } = common;
-    let ours = hello(common, theirs.from, theirs.kind);
+    let ours = own_hello(common, theirs.from, theirs.kind);
     // If both ends have a secret, the hello is followed by a random challenge for the dialler's proof.
     let random: [u8; RANDOM_BYTES] = rand::random();
     let response = encode(ours);
@@ -439,46 +451,47 @@ pub(crate) async fn respond(
     } else {
         stream.writer.send(&response).await?;
     }
-    check(config, theirs)?;
-    if (theirs.from, theirs.to, theirs.incarnation) == (ours.from, 0, ours.incarnation) {
-        return Err(Error::Closed); // this node's own inquiry to any node (`to` is 0) has reached this node
+    check_hello(config, theirs)?;
+    let is_from_self = theirs.from == ours.from && theirs.incarnation == ours.incarnation;
+    if is_from_self && theirs.to == ANY_NODE {
+        return Err(Error::Closed); // this node's own inquiry has reached it
     }
     let node = check_dialler(config, theirs)?;
-    common.admission.check(node)?;
+    common.admission.check_not_refused(node)?;
     stream.check_identity(config.cluster_id, node)?;
     check_secrets(ours, theirs)?;
     if let Some(secret) = credentials.secret() {
         prove_as_acceptor(&mut stream, secret, [encode(theirs), response], random).await?;
     }
-    let (mut peer, mut directory) = (theirs.peer(), None);
+    let (mut peer_info, mut directory) = (theirs.peer(), None);
     if theirs.minor >= PROCESS_SINCE_MINOR {
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        peer.process = Some(process.ok_or(Error::Malformed("process 0"))?);
-        directory = read_directory(&mut stream, &peer).await?;
+        peer_info.process = Some(process.ok_or(Error::Malformed("process 0"))?);
+        directory = read_directory(&mut stream, &peer_info).await?;
         // If another process is connected under the dialler's node id, refuse the dialler with process id 0.
-        if connected(node).is_some_and(|first| Some(first) != process) {
+        if connected_process(node).is_some_and(|existing| Some(existing) != process) {
             common.metrics.duplicates.inc();
             stream.writer.send(&0_u64.to_le_bytes()).await?;
             return Err(Error::Duplicate(node));
         }
-        send_process(&mut stream, common, &peer).await?;
+        send_process_and_directory(&mut stream, common, &peer_info).await?;
     }
     if theirs.kind != INQUIRY {
-        (common.admission).check_enrolment(node, peer.incarnation, directory)?;
+        (common.admission).check_enrolment(node, peer_info.incarnation, directory)?;
     }
     common.admission.on_authenticated(node, stream.remote);
     let purpose = match theirs.kind {
         MESSAGES if theirs.minor >= ADDRESS_SINCE_MINOR => {
-            Purpose::Messages(Some(read_introduction(&mut stream).await?))
+            Purpose::Messages(Some(read_dialler_address(&mut stream).await?))
         }
         MESSAGES => Purpose::Messages(None),
         SNAPSHOTS => Purpose::Snapshots,
         INQUIRY => Purpose::Inquiry,
-        INTRODUCTION => Purpose::Introduction(read_introduction(&mut stream).await?),
+        INTRODUCTION => Purpose::Introduction(read_dialler_address(&mut stream).await?),
         _ => return Err(Error::Malformed("an unknown kind of connection")),
     };
     if theirs.kind == MESSAGES && theirs.minor >= CLIENT_ADDRESS_SINCE_MINOR {
-        peer.client_address = read_address(&mut stream).await?;
+        peer_info.client_address = read_address(&mut stream).await?;
         send_client_address(&mut stream, config).await?;
     }
     // The peer may have been banned, or its certificate revoked, during the handshake.
@@ -488,7 +501,7 @@ pub(crate) async fn respond(
     }
     let accepted = Accepted {
         node,
-        peer,
+        peer: peer_info,
         purpose,
     };
     Ok((stream, accepted))
@@ -520,8 +533,8 @@ fn check_dialler(config: &Config, theirs: Hello) -> Result<NodeId, Error> {
     ))
 }
 
-/// Reads the dialler's own address, which must not be absent.
-async fn read_introduction(stream: &mut Stream) -> Result<PeerAddress, Error> {
+/// Reads the dialler's own address. Port 0, which means no address, is an error here.
+async fn read_dialler_address(stream: &mut Stream) -> Result<PeerAddress, Error> {
     let address = read_address(stream).await?;
     address.ok_or(Error::Malformed("port 0 in an introduction"))
 }
@@ -550,7 +563,7 @@ async fn send_client_address(stream: &mut Stream, config: &Config) -> Result<(),
     Ok(stream.writer.send(&introduce::encode(address)).await?)
 }
 
-fn hello(common: &Common, to: u32, kind: u32) -> Hello {
+fn own_hello(common: &Common, to: u32, kind: u32) -> Hello {
     let Config {
         cluster_id,
         node,
@@ -570,7 +583,7 @@ fn hello(common: &Common, to: u32, kind: u32) -> Hello {
 }
 
 /// Checks the version, cluster, incarnation and receiver in a peer's hello.
-fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
+fn check_hello(config: &Config, theirs: Hello) -> Result<(), Error> {
     if theirs.major != MAJOR {
         return Err(Error::Version {
             theirs: theirs.major,
@@ -587,7 +600,7 @@ fn check(config: &Config, theirs: Hello) -> Result<(), Error> {
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }
-    if theirs.to != config.node.get() && (theirs.to, theirs.kind) != (0, INQUIRY) {
+    if theirs.to != config.node.get() && (theirs.to, theirs.kind) != (ANY_NODE, INQUIRY) {
         return Err(Error::Node {
             expected: theirs.to,
             found: config.node.get(),

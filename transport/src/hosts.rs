@@ -1,12 +1,12 @@
 //! Checks peer certificates by host name, as etcd does, instead of by node id.
 //!
-//! A name in a certificate is *allowed* if it passes the operator's optional lists of common names and hosts ([`HostCheck`]). Each
-//! end of a connection checks the certificate of the other end:
+//! The operator may restrict the accepted certificates with two optional *allow lists*, of common names and of hosts ([`HostCheck`]).
+//! Each end of a connection checks the certificate of the other end:
 //!
 //! | End | Check in addition to the CA and its revocation list |
 //! |---|---|
-//! | Dialler | The certificate is valid for the dialled host, and has an allowed name. |
-//! | Acceptor | The certificate has an allowed name. If it has alternative names, one matches the dialler's IP address. |
+//! | Dialler (the end that connects) | The certificate passes the allow lists, and is valid for the dialled host. |
+//! | Acceptor | The certificate passes the allow lists. If it has subject alternative names, one matches the dialler's IP address. |
 //!
 //! These checks do not bind a certificate to a node id, so any peer that passes them can impersonate any node.
 
@@ -59,22 +59,23 @@ pub struct HostCheck {
 }
 
 impl HostCheck {
-    /// Returns whether the allowed names are restricted, which is the case if `common_names` or `hosts` is not empty.
+    /// Returns whether an allow list is set, that is, whether `common_names` or `hosts` is not empty.
     #[doc(hidden)]
     pub fn filters(&self) -> bool {
         !(self.common_names.is_empty() && self.hosts.is_empty())
     }
 
-    /// Returns whether a certificate passes both lists of allowed names.
+    /// Returns whether a certificate passes both allow lists.
     #[doc(hidden)]
     pub fn allows(&self, certificate: &CertificateDer<'_>) -> bool {
-        !self.filters() || self.check_names(certificate).is_ok()
+        !self.filters() || self.check_allow_lists(certificate).is_ok()
     }
 
-    /// Returns a certificate's names if they are allowed. One connection carries both directions, so both ends run this check.
+    /// Checks a certificate against the allow lists, and returns its names. The dialler runs this check too, because it also receives
+    /// messages on the connection.
     ///
     /// `leaf` is the peer's own certificate, the first of its chain.
-    fn check_names(&self, leaf: &CertificateDer<'_>) -> Result<Names, Error> {
+    fn check_allow_lists(&self, leaf: &CertificateDer<'_>) -> Result<Names, Error> {
         let names = Names::of(leaf).ok_or(Error::Refused("its certificate cannot be read"))?;
         if !self.common_names.is_empty() && !self.common_names.contains(&names.common) {
             return Err(Error::Host {
@@ -82,28 +83,30 @@ impl HostCheck {
                 found: format!("{:?}", names.common),
             });
         }
-        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| covers(leaf, host)) {
-            return Err(mismatch(leaf, &self.hosts.join(" or ")));
+        if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_valid_for(leaf, host)) {
+            return Err(host_mismatch(leaf, &self.hosts.join(" or ")));
         }
         Ok(names)
     }
 }
 
 impl PeerCheck {
-    /// Checks the certificate of the peer at this host.
+    /// Runs the dialler's check on the certificate of the peer at `host`.
     pub(crate) fn check_dialled(
         &self,
         chain: &[CertificateDer<'_>],
         host: &str,
     ) -> Result<(), Error> {
         match (self, chain.first()) {
-            (Self::Host(_), Some(leaf)) if !covers(leaf, host) => Err(mismatch(leaf, host)),
-            (Self::Host(check), Some(leaf)) => check.check_names(leaf).map(drop),
+            (Self::Host(_), Some(leaf)) if !is_valid_for(leaf, host) => {
+                Err(host_mismatch(leaf, host))
+            }
+            (Self::Host(check), Some(leaf)) => check.check_allow_lists(leaf).map(drop),
             _ => Ok(()),
         }
     }
 
-    /// Checks the certificate of a peer that has dialled from this address.
+    /// Runs the acceptor's check on the certificate of a peer that has dialled from the address `from`.
     pub(crate) async fn check_accepted(
         &self,
         chain: &[CertificateDer<'_>],
@@ -112,18 +115,18 @@ impl PeerCheck {
         let (Self::Host(check), Some(leaf)) = (self, chain.first()) else {
             return Ok(());
         };
-        let names = check.check_names(leaf)?;
+        let names = check.check_allow_lists(leaf)?;
         let from = from.to_canonical();
-        if check.skips_address || names.match_address(from).await {
+        if check.skips_address || names.includes_address(from).await {
             Ok(())
         } else {
-            Err(mismatch(leaf, &from.to_string()))
+            Err(host_mismatch(leaf, &from.to_string()))
         }
     }
 }
 
 /// Whether the certificate is valid for this host name or IP address.
-fn covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
+fn is_valid_for(certificate: &CertificateDer<'_>, host: &str) -> bool {
     let certificate_and_name = ParsedCertificate::try_from(certificate)
         .ok()
         .zip(ServerName::try_from(host).ok());
@@ -131,10 +134,10 @@ fn covers(certificate: &CertificateDer<'_>, host: &str) -> bool {
 }
 
 /// Returns the error for a certificate that is not valid for `expected`. It lists the certificate's alternative names.
-fn mismatch(certificate: &[u8], expected: &str) -> Error {
+fn host_mismatch(certificate: &[u8], expected: &str) -> Error {
     let names = Names::of(certificate).unwrap_or_default();
     let addresses = names.addresses.iter().map(ToString::to_string);
-    let all: Vec<_> = names.hosts.into_iter().chain(addresses).collect();
+    let all: Vec<_> = names.dns_hosts.into_iter().chain(addresses).collect();
     Error::Host {
         expected: expected.to_owned(),
         found: format!("[{}]", all.join(", ").escape_debug()),
@@ -145,7 +148,9 @@ fn mismatch(certificate: &[u8], expected: &str) -> Error {
 #[derive(Default)]
 struct Names {
     common: String,
-    hosts: Vec<String>,
+    /// The alternative names that are DNS names.
+    dns_hosts: Vec<String>,
+    /// The alternative names that are IP addresses.
     addresses: Vec<IpAddr>,
 }
 
@@ -161,7 +166,7 @@ impl Names {
         let alternatives = parsed.subject_alternative_name().ok()?;
         for name in alternatives.iter().flat_map(|all| &all.value.general_names) {
             match *name {
-                GeneralName::DNSName(host) => names.hosts.push(host.to_owned()),
+                GeneralName::DNSName(host) => names.dns_hosts.push(host.to_owned()),
                 GeneralName::IPAddress(bytes) => {
                     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
                     let address = v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
@@ -173,13 +178,14 @@ impl Names {
         Some(names)
     }
 
-    /// Whether `address` is among the names, or a host name resolves to it. A wildcard name is matched by reverse DNS lookup.
-    /// A certificate without alternative names matches any address.
-    async fn match_address(&self, address: IpAddr) -> bool {
-        if self.addresses.contains(&address) || self.addresses.len() + self.hosts.len() == 0 {
+    /// Whether `address` is among the alternative names, or a DNS name resolves to it. A wildcard name is matched by reverse DNS
+    /// lookup. A certificate without alternative names matches any address.
+    async fn includes_address(&self, address: IpAddr) -> bool {
+        let has_no_alternative_names = self.addresses.is_empty() && self.dns_hosts.is_empty();
+        if has_no_alternative_names || self.addresses.contains(&address) {
             return true;
         }
-        for host in &self.hosts {
+        for host in &self.dns_hosts {
             let is_match = if let Some(domain) = host.strip_prefix('*') {
                 let name = tokio::task::spawn_blocking(move || dns_lookup::lookup_addr(&address));
                 matches!(name.await, Ok(Ok(name)) if name.trim_end_matches('.').ends_with(domain))

@@ -11,15 +11,21 @@
 //!
 //! request, response = | u32 length | u32 crc32 | bytes |
 //! ```
-//! The transport itself serves two kinds of request, which begin with a tag: those that find peers (`discovery.rs`), and those that
-//! set up a spare *standby* connection (`standby.rs`). It passes all other requests to the application. The application monitors
-//! other nodes in this way, because a node has credentials to authenticate as a peer, but not as a client.
+//! The receiver of a request depends on the tag at its beginning:
 //!
-//! A connection may also open a *tunnel* instead of sending a request. It then carries an opaque byte stream (`tunnel.rs`).
+//! - The transport itself serves the requests that find peers (`discovery.rs`), and those that offer the connection as a spare one
+//!   (`standby.rs`).
+//! - The application gets all other requests. It uses them to monitor other nodes. It could not use their client API for that,
+//!   because a node has the credentials of a peer, but not those of a client.
+//!
+//! A caller may also open a *tunnel* instead of sending a request. The connection then carries an opaque byte stream (`tunnel.rs`).
 //!
 //! A node that is started with the command `multiraft etcd` may have to query its peers before it has a node id. Such a caller is a
-//! *visitor*, and uses the id `u32::MAX`. It may not know the peer's cluster id and node id either. The peer sends its own hello even
-//! if it rejects the visitor's, so the visitor learns these ids from that hello, and retries.
+//! *visitor*, and uses the id `u32::MAX`. It may not know the peer's cluster id and node id either, and learns them as follows:
+//!
+//! 1. The visitor sends a hello with guessed ids.
+//! 2. The peer rejects a wrong guess, but still sends its own hello.
+//! 3. The visitor retries with the ids from that hello.
 
 #![deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)]
 
@@ -65,21 +71,21 @@ pub(crate) struct Inquiries {
     /// Limits the number of concurrent inquiries.
     slots: Slots,
     /// The channel that passes requests to the application. `None` until `listen` is called.
-    listener: Mutex<Option<mpsc::Sender<Inquiry>>>,
+    to_application: Mutex<Option<mpsc::Sender<Inquiry>>>,
 }
 
 impl Inquiries {
     pub fn new() -> Self {
         Self {
             slots: Slots::new(MAX_OPEN, MAX_OPEN_PER_PEER),
-            listener: Mutex::default(),
+            to_application: Mutex::default(),
         }
     }
 
     /// Returns the channel of incoming requests, which replaces any earlier one.
     pub fn listen(&self) -> mpsc::Receiver<Inquiry> {
         let (sender, receiver) = mpsc::channel(MAX_OPEN);
-        *self.listener.lock() = Some(sender);
+        *self.to_application.lock() = Some(sender);
         receiver
     }
 
@@ -97,37 +103,38 @@ impl Inquiries {
             .ok_or(Error::Refused("too many inquiries"))?;
         let chain = stream.chain.clone();
         let serving = async {
-            // A network that drops the request may also drop the peer's TCP close. This shorter timeout then frees the slot early.
+            // The request has a shorter time limit than the whole inquiry. If the network loses both the request and the peer's TCP
+            // close, the slot is therefore freed early.
             let reading =
                 tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
             let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
-                return Ok(Some(stream));
+                return Ok(Some(stream)); // the peer opens a tunnel
             };
             if let Some(request) = request.strip_prefix(discovery::TAG) {
                 let response = discovery::respond(common, peer, stream.remote, request).await?;
-                return write(&mut stream, &response).await.map(|()| None);
+                return write_message(&mut stream, &response).await.map(|()| None);
             }
             // The peer offers this connection as a standby, which this node uses later if it cannot dial the peer.
             if request == standby::TAG && common.admission.has_standbys() {
-                write(&mut stream, standby::TAG).await?;
+                write_message(&mut stream, standby::TAG).await?;
                 common.admission.standbys.keep(from, stream);
                 return Ok(None);
             }
-            let Some(listener) = self.listener.lock().clone() else {
+            let Some(to_application) = self.to_application.lock().clone() else {
                 tracing::debug!(%from, "an inquiry is dropped: the node may still be starting");
                 return Ok(None);
             };
-            let (respond, responded) = oneshot::channel();
-            listener
+            let (answer, answered) = oneshot::channel();
+            to_application
                 .send(Inquiry {
                     from,
                     question: request,
-                    answer: respond,
+                    answer,
                 })
                 .await
                 .map_err(|_| Error::Closed)?;
             tokio::select! {
-                response = responded => write(&mut stream, &response.map_err(|_| Error::Closed)?).await?,
+                response = answered => write_message(&mut stream, &response.map_err(|_| Error::Closed)?).await?,
                 // The peer sends nothing more, so this read ends when it closes the connection.
                 _ = stream.reader.read_u8() => {}
             }
@@ -185,8 +192,8 @@ pub async fn inquire_as_visitor(
     .await
 }
 
-/// Like [`inquire_as_visitor`], for a caller that will later listen on `ports`. Whether those listeners use TLS decides whether this
-/// dial may omit TLS.
+/// Like [`inquire_as_visitor`], for a caller that will later listen on `ports`. The dial may omit TLS only if one of those ports
+/// does.
 #[doc(hidden)]
 pub async fn visit(
     (credentials, ports): (&Credentials, &PeerPorts),
@@ -196,16 +203,18 @@ pub async fn visit(
 ) -> Result<(u64, Vec<u8>), Error> {
     let visitor = NodeId::new(u32::MAX).ok_or(Error::Closed)?;
     // The cluster id and the node id may each need one correction.
-    let mut corrections = 0..2;
+    let mut corrections_left = 2;
     loop {
         let config = Config::new(cluster_id, visitor, /* incarnation */ u64::MAX);
         let mut common = Common::new(config, credentials.clone(), address.clone());
         common.admission.dialler.ports = ports.clone();
         match inquire(&common, peer, address, request).await {
-            Err(Error::Cluster { theirs, .. }) if corrections.next().is_some() => {
+            Err(Error::Cluster { theirs, .. }) if corrections_left > 0 => {
+                corrections_left -= 1;
                 cluster_id = theirs;
             }
-            Err(Error::Node { found, .. }) if corrections.next().is_some() => {
+            Err(Error::Node { found, .. }) if corrections_left > 0 => {
+                corrections_left -= 1;
                 peer = NodeId::new(found).ok_or(Error::Malformed("a hello of node 0"))?;
             }
             response => return Ok((cluster_id, response?)),
@@ -227,12 +236,13 @@ pub async fn inquire_at(
 
 /// Sends a request on an established connection, and reads the response.
 pub(crate) async fn exchange(stream: &mut Stream, request: &[u8]) -> Result<Vec<u8>, Error> {
-    write(stream, request).await?;
+    write_message(stream, request).await?;
     let header = read_header(stream).await?;
-    read(stream, header, MAX_RESPONSE_BYTES).await
+    read_body(stream, header, MAX_RESPONSE_BYTES).await
 }
 
-async fn write(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
+/// Writes a request or a response, after its length and its checksum.
+async fn write_message(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes();
     let message = [&length, &crc32fast::hash(bytes).to_le_bytes(), bytes].concat();
     Ok(stream.writer.send(&message).await?)
@@ -245,16 +255,17 @@ async fn read_request(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
     if header == (tunnel::OPEN, 0) {
         return Ok(None);
     }
-    read(stream, header, MAX_REQUEST_BYTES).await.map(Some)
+    read_body(stream, header, MAX_REQUEST_BYTES).await.map(Some)
 }
 
-/// Reads a length and a checksum.
+/// Reads the header of a request or a response: its length and its checksum.
 async fn read_header(stream: &mut Stream) -> Result<(u32, u32), Error> {
     let reader = &mut stream.reader;
     Ok((reader.read_u32_le().await?, reader.read_u32_le().await?))
 }
 
-async fn read(
+/// Reads the bytes that follow a header, and verifies their checksum.
+async fn read_body(
     stream: &mut Stream,
     (length, crc): (u32, u32),
     max_bytes: u32,

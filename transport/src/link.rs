@@ -139,7 +139,8 @@ struct Connection {
     queue: Queue,
     /// Tracks the deferred messages, and decides when the next frame is due.
     deferral: Deferral,
-    queue_bytes: Gauge,
+    /// The metric for the size of `queue`.
+    queue_gauge: Gauge,
     /// The write half of the socket, for sending threads. The connection's task owns it.
     frame_writer: Weak<AsyncMutex<FrameWriter>>,
     /// Wakes the connection's task when it has a frame to send, or a timer to set.
@@ -148,12 +149,12 @@ struct Connection {
 
 impl Connection {
     fn update_queue_gauge(&self) {
-        self.queue_bytes
+        self.queue_gauge
             .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
     }
 
     /// Moves about one frame of due messages from the queue to `items`.
-    fn take(&mut self, items: &mut Vec<Item>, config: &Config) {
+    fn take_due(&mut self, items: &mut Vec<Item>, config: &Config) {
         self.deferral
             .take(&mut self.queue, items, config.frame_bytes);
     }
@@ -178,7 +179,7 @@ impl State {
     }
 }
 
-/// The result of a change to a link's addresses: whether the caller must start the dial task.
+/// Whether the caller must start the dial task, which seeks the peer. Each change to a link's addresses returns this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "without the task nobody dials"]
 pub enum Seek {
@@ -194,6 +195,14 @@ pub enum Next {
     Items(Vec<Item>),
     /// No message is due: wait for this notification.
     Wait(Arc<Notify>),
+}
+
+/// The result of `Link::take_items`.
+pub(crate) enum TakenItems {
+    /// The caller's buffer now holds the messages for one frame.
+    Messages,
+    /// No message is due. `wake_task` is notified when the connection's task has work again.
+    Nothing { wake_task: Arc<Notify> },
 }
 
 impl Link {
@@ -265,7 +274,7 @@ impl Link {
         self.state.lock().connection.as_ref()?.peer.process
     }
 
-    /// Returns the address to dial next. If there is none, the calling dial task must end.
+    /// Returns the address to dial next. If there is none, the link records that its dial task has ended, and that task must return.
     pub fn next_address(&self) -> Option<PeerAddress> {
         let mut state = self.state.lock();
         let address = state.addresses.next().cloned();
@@ -322,7 +331,8 @@ impl Link {
         };
         if let Some(older) = state.connection.take() {
             self.notify_connection(&older.address, ConnectionState::Closed);
-            self.notify_down(&mut state); // the peer may have restarted before its silence was noticed
+            // The peer may have restarted and reconnected before the older connection timed out, so an outage is reported.
+            self.notify_down(&mut state);
         }
         state.generation += 1;
         state.has_reported_down = false;
@@ -334,7 +344,7 @@ impl Link {
             peer,
             queue: Queue::default(),
             deferral: Deferral::default(),
-            queue_bytes: self
+            queue_gauge: self
                 .common
                 .metrics
                 .queue_bytes
@@ -360,8 +370,10 @@ impl Link {
             return;
         };
         self.update_gauges(&state);
-        self.on_failure(&mut state, &ended.address, ConnectionState::Broken, error);
-        self.notify_down(&mut state); // for every kind of error, because this may be the only report of the outage
+        self.report_failure(&mut state, &ended.address, ConnectionState::Broken, error);
+        // `report_failure` reports the peer as down only for some errors. A broken connection is reported for all of them, because
+        // it may be the only sign of the outage.
+        self.notify_down(&mut state);
         drop(state);
         self.changed.notify_waiters();
     }
@@ -375,11 +387,11 @@ impl Link {
     pub fn on_unreachable(&self, address: &PeerAddress, error: &Error) {
         let mut state = self.state.lock();
         state.addresses.on_failure(address);
-        self.on_failure(&mut state, address, ConnectionState::Failed, error);
+        self.report_failure(&mut state, address, ConnectionState::Failed, error);
     }
 
     /// Counts and logs a failed dial or a broken connection, and reports it to the observer as `change`.
-    fn on_failure(
+    fn report_failure(
         &self,
         state: &mut State,
         address: &PeerAddress,
@@ -410,9 +422,9 @@ impl Link {
     }
 
     /// Notifies the observer of a connection event. The caller holds the state's lock, so that events stay in order.
-    fn notify_connection(&self, address: &PeerAddress, state: ConnectionState) {
+    fn notify_connection(&self, address: &PeerAddress, change: ConnectionState) {
         if let Some(observer) = self.common.observer() {
-            observer.on_connection(self.node, address, ConnectionKind::Messages, state);
+            observer.on_connection(self.node, address, ConnectionKind::Messages, change);
         }
     }
 
@@ -441,7 +453,7 @@ impl Link {
         self.push_deferring(envelopes.drain(..), None)
     }
 
-    /// Like [`Self::push`]. If `may_defer` is `Some`, two optimizations for a light load apply:
+    /// Like [`Self::push`]. Passing `Some` for `may_defer` enables both of these optimizations for a light load:
     ///
     /// - The messages for which `may_defer` returns true may be deferred.
     /// - The calling thread writes a small frame to the socket itself.
@@ -450,9 +462,10 @@ impl Link {
         mut envelopes: std::vec::Drain<'_, Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
-        let (config, mut direct_write) = (&self.common.config, None);
+        let config = &self.common.config;
+        let mut direct_write = None;
         let mut dropped = envelopes.len() as u64; // decremented for each message that is queued
-        let mut unsent = Vec::new();
+        let mut to_resend = Vec::new();
         let mut state = self.state.lock();
         let is_up = state.connection.is_some();
         self.traffic
@@ -483,16 +496,16 @@ impl Link {
                 if peer_can_decode && push().is_ok() {
                     dropped -= 1;
                 } else {
-                    unsent.extend(report_if_dropped);
+                    to_resend.extend(report_if_dropped);
                 }
             }
             // For a direct write, the messages are taken under the link's lock. They are written below, after its release.
-            direct_write = may_defer
-                .and_then(|_| up.try_lock_writer())
-                .map(|mut frame_writer| {
-                    up.take(&mut frame_writer.items, config);
-                    (frame_writer, Arc::clone(&up.wake_task))
-                });
+            if may_defer.is_some()
+                && let Some(mut frame_writer) = up.try_lock_writer()
+            {
+                up.take_due(&mut frame_writer.items, config);
+                direct_write = Some((frame_writer, Arc::clone(&up.wake_task)));
+            }
             // The connection's task must send the messages that are still due, or set a timer for newly deferred ones.
             if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
                 up.wake_task.notify_one();
@@ -500,7 +513,7 @@ impl Link {
             up.update_queue_gauge();
         } else {
             self.traffic.on_unsent(envelopes.as_slice());
-            unsent.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
+            to_resend.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
         }
         drop(state);
         if let Some((mut frame_writer, wake_task)) = direct_write {
@@ -513,7 +526,7 @@ impl Link {
             let counter = &self.common.metrics.dropped;
             counter.get_or_create(&self.label).inc_by(dropped);
         }
-        unsent
+        to_resend
     }
 
     /// Takes about one frame of queued messages for the connection of this generation.
@@ -522,26 +535,29 @@ impl Link {
     /// That connection has been replaced or closed, and the caller must end it.
     pub fn next_items(&self, generation: u64) -> Result<Next, Error> {
         let mut items = Vec::new();
-        let wake_task = self.take_items(generation, &mut items)?;
-        Ok(wake_task.map_or(Next::Items(items), Next::Wait))
+        Ok(match self.take_items(generation, &mut items)? {
+            TakenItems::Messages => Next::Items(items),
+            TakenItems::Nothing { wake_task } => Next::Wait(wake_task),
+        })
     }
 
-    /// Like [`Self::next_items`], but fills the empty buffer `items`. If no message is due, returns the notification to wait for.
+    /// Like [`Self::next_items`], but puts the messages into the caller's empty buffer `items`.
     pub(crate) fn take_items(
         &self,
         generation: u64,
         items: &mut Vec<Item>,
-    ) -> Result<Option<Arc<Notify>>, Error> {
+    ) -> Result<TakenItems, Error> {
         let mut state = self.state.lock();
         let up = state.connection_of(generation);
         let up = up.ok_or(Error::Replaced(self.node))?;
         up.deferral.on_timer(&mut up.queue, Instant::now());
-        up.take(items, &self.common.config);
+        up.take_due(items, &self.common.config);
         if items.is_empty() {
-            return Ok(Some(Arc::clone(&up.wake_task)));
+            let wake_task = Arc::clone(&up.wake_task);
+            return Ok(TakenItems::Nothing { wake_task });
         }
         up.update_queue_gauge();
-        Ok(None)
+        Ok(TakenItems::Messages)
     }
 
     /// Lets sending threads write directly to the connection of this generation.

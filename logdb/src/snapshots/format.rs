@@ -5,21 +5,25 @@
 //! header  = | u64 magic | u32 version | u32 group | u64 index | u64 term | u32 length | u32 crc | membership |
 //! chunk   = | u32 length | u8 kind | u32 crc | bytes |    kind 1: bytes of the state, or of the current attached file
 //!                                                         kind 2: the name of the next attached file
-//! trailer = a chunk of kind 3: | u64 bytes of the whole file | u64 chunks before this one | u32 crc of all before it |
+//! trailer = a chunk of kind 3: | u64 bytes of the whole file | u64 chunks before this one | u32 running checksum |
 //! ```
 //! The state machine's state comes first. It may be followed by *attached files*, which are named files that belong to the state.
 //!
-//! - The header's checksum covers the rest of the header. That checksum and the layout of the first 40 bytes are the same in all
+//! The file is byte for byte the same on all nodes, and is sent to peers unchanged.
+//!
+//! A snapshot has four kinds of checksum, all CRC-32:
+//!
+//! - The *header's checksum* covers the rest of the header. That checksum and the layout of the first 40 bytes are the same in all
 //!   versions, so that a newer file can be distinguished from a corrupt one.
-//! - A chunk's checksum is seeded with the group, index, term and chunk number. It therefore detects a chunk or trailer from
-//!   another position or snapshot.
-//! - The *file checksum* is the CRC-32 of all bytes, including the trailer. The writer computes it while writing. A reader needs
-//!   only the trailer: it starts from the CRC of all bytes before the trailer, which is stored there, and adds the trailer's own bytes.
-//! - Only the file checksum distinguishes two different states with the same group, index and term. A correct state machine never
-//!   produces such states.
-//! - The trailer stores its CRC of the preceding bytes last, and must not store it directly after those bytes. The CRC-32 of any data
-//!   followed by its own CRC-32 is a constant, so all files would then have the same file checksum.
-//! - The file is byte for byte the same on all nodes, and is sent to peers unchanged.
+//! - A *chunk's checksum* covers the chunk, its number, and the snapshot's group, index and term. It therefore also detects a chunk or
+//!   trailer from another position or snapshot.
+//! - The *running checksum* covers all bytes before the trailer, and is the trailer's last field.
+//! - The *file checksum* covers all bytes, including the trailer. It is not stored: a reader continues the running checksum over
+//!   the trailer's bytes, and needs no other chunk for that. Only the file checksum distinguishes two different states with the same
+//!   group, index and term. A correct state machine never produces such states.
+//!
+//! The running checksum must not directly follow the bytes that it covers. The CRC-32 of any data followed by its own CRC-32 is a
+//! constant, so all files would then have the same file checksum.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -49,7 +53,7 @@ const TRAILER_CONTENT_BYTES: usize = 20;
 /// The first bytes of every file. The carriage return reveals a file that was copied in text mode.
 const MAGIC: u64 = u64::from_le_bytes(*b"MRSNAP\r\n");
 /// The offset of the header's checksum.
-const CRC_AT: usize = 36;
+const HEADER_CRC_OFFSET: usize = 36;
 
 /// The reason why some bytes cannot be decoded as a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +98,7 @@ impl Header {
         if (&head[..]).get_u64_le() != MAGIC {
             return Err(FormatError::Damaged("it does not begin like a snapshot"));
         }
-        let length = (&head[CRC_AT - 4..]).get_u32_le(); // the field before the checksum
+        let length = (&head[HEADER_CRC_OFFSET - 4..]).get_u32_le(); // the field before the checksum
         let length = usize::try_from(length).ok();
         let length = length.filter(|length| *length <= MAX_MEMBERSHIP_BYTES);
         length.ok_or(FormatError::Damaged("its membership is too long"))
@@ -105,7 +109,9 @@ impl Header {
         head: &[u8; HEADER_BYTES],
         membership: &[u8],
     ) -> Result<Self, FormatError> {
-        if (&head[CRC_AT..]).get_u32_le() != header_crc(&head[..CRC_AT], membership) {
+        if (&head[HEADER_CRC_OFFSET..]).get_u32_le()
+            != header_crc(&head[..HEADER_CRC_OFFSET], membership)
+        {
             return Err(FormatError::Damaged("header checksum mismatch"));
         }
         let mut fields = &head[8..]; // skips the magic
@@ -181,7 +187,7 @@ impl Kind {
     }
 }
 
-/// Identifies the snapshot that a chunk belongs to, and seeds the chunk's checksum.
+/// The identity of a snapshot, which is an input to the checksum of each of its chunks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Seed {
     group: GroupId,
@@ -190,6 +196,7 @@ pub(crate) struct Seed {
 }
 
 impl Seed {
+    /// Returns a chunk's checksum. `number` is the count of chunks before this one.
     fn crc(self, number: u64, kind: Kind, content: &[u8]) -> u32 {
         let mut hasher = Hasher::new();
         hasher.update(&self.group.0.to_le_bytes());
@@ -252,14 +259,14 @@ impl ChunkHead {
     }
 }
 
-/// The last chunk of a file. It holds the file's length, its chunk count, and the CRC of all earlier bytes.
+/// The last chunk of a file. It holds the file's length, its chunk count, and the running checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Trailer {
     /// Bytes of the file, header and trailer included.
     pub(crate) bytes: u64,
     /// Chunks, without the trailer itself.
     pub(crate) chunks: u64,
-    /// CRC-32 of all bytes before the trailer.
+    /// The running checksum: the CRC-32 of all bytes before the trailer.
     pub(crate) crc: u32,
 }
 
@@ -304,7 +311,7 @@ impl Trailer {
         }
     }
 
-    /// Returns the file checksum, by continuing `crc` over the trailer's own bytes.
+    /// Returns the file checksum, by continuing the running checksum over the trailer's own bytes.
     pub(crate) fn checksum(self, seed: Seed) -> u32 {
         let mut hasher = Hasher::new_with_initial(self.crc);
         hasher.update(&self.encode(seed));

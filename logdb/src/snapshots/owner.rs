@@ -26,8 +26,8 @@ const OWNER_BYTES: usize = 20;
 
 /// Checks that the directory, whose files are `names`, belongs to `incarnation`.
 ///
-/// `OWNER` is written if it is missing. If it names another incarnation, but the directory has no complete snapshot, it is
-/// overwritten. That case is normal, because a log that is still empty gets a new incarnation at each start.
+/// `OWNER` is written if it is missing. It is overwritten if it names another incarnation, and all snapshot files in the directory
+/// are temporary ones. That case is normal, because a log that is still empty gets a new incarnation at each start.
 pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Result<(), Error> {
     let exists = |wanted: &str| names.iter().any(|name| name == wanted);
     let write_owner = || {
@@ -43,22 +43,23 @@ pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Resu
         return write_owner();
     }
     let damaged = || Error::IdentityDamaged { path: OWNER.into() };
+    // The closure returns `None` for a file of the wrong length.
     let read = || {
         let file = disk.open(OWNER)?;
         let mut bytes = [0; OWNER_BYTES];
-        let is_whole = file.len()? == OWNER_BYTES as u64;
-        if is_whole {
+        let has_right_length = file.len()? == OWNER_BYTES as u64;
+        if has_right_length {
             file.read_exact_at(&mut bytes, 0)?;
         }
-        Ok(is_whole.then_some(bytes))
+        Ok(has_right_length.then_some(bytes))
     };
     let bytes = read().map_err(Error::io("reading OWNER"))?;
     let found = bytes.and_then(|bytes| decode(&bytes)).ok_or_else(damaged)?;
     if found == incarnation {
         return Ok(());
     }
-    let mut files = names.iter().filter_map(|name| Name::from_file_name(name));
-    if files.all(|file| matches!(file, Name::Temporary(..))) {
+    let mut snapshots = names.iter().filter_map(|name| Name::from_file_name(name));
+    if snapshots.all(|name| matches!(name, Name::Temporary(..))) {
         return write_owner();
     }
     Err(Error::OtherIncarnation {

@@ -42,10 +42,10 @@ impl From<FormatError> for ReadError {
 
 impl From<io::Error> for ReadError {
     fn from(error: io::Error) -> Self {
-        let device = rustix::io::Errno::IO.raw_os_error();
+        let eio = rustix::io::Errno::IO.raw_os_error();
         if error.kind() == io::ErrorKind::UnexpectedEof {
             Self::Format(FormatError::Damaged("it is cut off"))
-        } else if error.raw_os_error() == Some(device) {
+        } else if error.raw_os_error() == Some(eio) {
             Self::Format(FormatError::Damaged("the device cannot read it"))
         } else {
             Self::Io(error)
@@ -70,16 +70,17 @@ impl Opened {
         let bytes = file.len()?;
         let mut head = [0; HEADER_BYTES];
         file.read_exact_at(&mut head, 0)?;
-        let length = Header::membership_bytes(&head)?;
-        let start = (HEADER_BYTES + length) as u64;
-        let end = bytes.checked_sub(TRAILER_BYTES as u64);
-        let end = end.filter(|end| start <= *end);
-        let end = end.ok_or(FormatError::Damaged("it is cut off"))?;
-        let mut membership = vec![0; length]; // at most 1 MiB, and not more than the file has
+        let membership_bytes = Header::membership_bytes(&head)?;
+        let chunks_start = (HEADER_BYTES + membership_bytes) as u64;
+        let trailer_start = bytes
+            .checked_sub(TRAILER_BYTES as u64)
+            .filter(|trailer_start| chunks_start <= *trailer_start)
+            .ok_or(FormatError::Damaged("it is cut off"))?;
+        let mut membership = vec![0; membership_bytes]; // at most 1 MiB, and not more than the file has
         file.read_exact_at(&mut membership, HEADER_BYTES as u64)?;
         let header = Header::decode(&head, &membership)?;
         let mut trailer = [0; TRAILER_BYTES];
-        file.read_exact_at(&mut trailer, end)?;
+        file.read_exact_at(&mut trailer, trailer_start)?;
         let seed = header.seed();
         let trailer = Trailer::decode(&trailer, seed, bytes)?;
         let mut sum = Hasher::new();
@@ -89,8 +90,8 @@ impl Opened {
             file: Arc::clone(&file),
             seed,
             trailer,
-            at: start,
-            end,
+            at: chunks_start,
+            end: trailer_start,
             number: 0,
             sum,
             content: Vec::new(),
@@ -178,10 +179,10 @@ impl Chunks {
 
 /// The position of a [`Reader`]. A snapshot's *parts* are the state, and then each attached file.
 enum Position {
-    /// Inside a part. The value is the number of bytes of the current chunk that were already returned.
-    Part(usize),
+    /// Inside a part, at this offset in the content of the current chunk.
+    InPart { offset: usize },
     /// At the end of a part, before the attached file with this name.
-    Before(String),
+    BeforeFile(String),
     /// After the last part.
     End,
     /// A read has failed, and all later reads fail too.
@@ -200,7 +201,7 @@ impl Reader {
     pub(super) fn new(chunks: Chunks, origin: Origin) -> Self {
         Self {
             chunks,
-            position: Position::Part(0),
+            position: Position::InPart { offset: 0 },
             origin,
         }
     }
@@ -209,8 +210,8 @@ impl Reader {
     fn advance(&mut self) -> io::Result<()> {
         let position = self.chunks.next().and_then(|kind| {
             Ok(match kind {
-                Some(Kind::Bytes) => Position::Part(0),
-                Some(Kind::File) => Position::Before(self.chunks.name()?),
+                Some(Kind::Bytes) => Position::InPart { offset: 0 },
+                Some(Kind::File) => Position::BeforeFile(self.chunks.name()?),
                 Some(Kind::End) | None => Position::End,
             })
         });
@@ -239,15 +240,15 @@ impl io::Read for Reader {
         }
         loop {
             match &mut self.position {
-                Position::Part(at) if *at < self.chunks.content.len() => {
-                    let rest = &self.chunks.content[*at..];
+                Position::InPart { offset } if *offset < self.chunks.content.len() => {
+                    let rest = &self.chunks.content[*offset..];
                     let count = rest.len().min(buffer.len());
                     buffer[..count].copy_from_slice(&rest[..count]);
-                    *at += count;
+                    *offset += count;
                     return Ok(count);
                 }
-                Position::Part(_) => self.advance()?,
-                Position::Before(_) | Position::End => return Ok(0),
+                Position::InPart { .. } => self.advance()?,
+                Position::BeforeFile(_) | Position::End => return Ok(0),
                 Position::Failed => return Err(earlier_read_error()),
             }
         }
@@ -258,11 +259,12 @@ impl SnapshotIn for Reader {
     fn next_file(&mut self) -> io::Result<Option<String>> {
         loop {
             match &mut self.position {
-                Position::Part(_) => self.advance()?,
-                Position::Before(name) => {
+                Position::InPart { .. } => self.advance()?,
+                Position::BeforeFile(name) => {
                     let name = std::mem::take(name);
-                    let name_bytes = self.chunks.content.len(); // the current chunk is the name, and must not be returned as data
-                    self.position = Position::Part(name_bytes);
+                    // The current chunk holds the name, which must not be returned as data. The position therefore skips that chunk.
+                    let offset = self.chunks.content.len();
+                    self.position = Position::InPart { offset };
                     return Ok(Some(name));
                 }
                 Position::End => return Ok(None),
@@ -292,7 +294,7 @@ impl SnapshotFile for Outgoing {
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         if let Some(claim) = &self.claim {
-            // A reservation is recalled when the disk is running out of space. The transfer then fails, so the file can be deleted.
+            // The node revokes ("recalls") a reservation when its disk fills up. The transfer then fails, which releases the file.
             claim.check_recall()?;
         }
         self.file.read_exact_at(buffer, offset)
