@@ -1,7 +1,10 @@
 //! Passes committed entries to the state machine, and matches its outputs with the waiting proposals.
 //!
 //! Each shard (an event loop that runs many groups) has one [`Applier`], and sends it tasks. The processing of one batch of tasks
-//! is a *round*. Slow rounds run outside the shard's loop, so that the state machine delays no Raft tick and no other shard.
+//! is a *round*. A round runs in one of two ways:
+//!
+//! - `Applier::run` may block. It runs outside the shard's loop, so that the state machine delays no Raft tick and no other shard.
+//! - `Applier::try_run` runs a short round inside that loop. It leaves the entries that would block to the next round.
 //!
 //! For each group, the applier keeps an `ApplyState`: the index and term of the last applied entry, and the proposals that wait
 //! for their entries. A *waiter* is the value that identifies the client of such a proposal.
@@ -73,7 +76,7 @@ pub struct Applier<M, P> {
     halted: BTreeSet<GroupId>,
     /// The entries that were taken from tasks, but are not applied yet. Between rounds, these are the entries that
     /// [`Self::try_run`] could not apply without blocking. The next round applies them first.
-    deferred: Vec<(GroupId, Entry)>,
+    unapplied: Vec<(GroupId, Entry)>,
 }
 
 impl<M: StateMachine, P> Applier<M, P> {
@@ -83,27 +86,27 @@ impl<M: StateMachine, P> Applier<M, P> {
             machine,
             apply_states: FxHashMap::default(),
             halted: BTreeSet::new(),
-            deferred: Vec::new(),
+            unapplied: Vec::new(),
         }
     }
 
     /// Runs one round. The entries of all groups go to the state machine in one call, unless a task between them, such as a
     /// snapshot, needs the earlier entries to be applied first.
     pub fn run(&mut self, tasks: Vec<ApplyTask<P>>) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut round = self.run_deferring_last_entries(tasks)?;
-        let mut entries = std::mem::take(&mut self.deferred);
-        self.apply(&mut entries, &mut round)?;
+        let mut round = self.process_tasks(tasks)?;
+        let mut entries = std::mem::take(&mut self.unapplied);
+        self.apply_entries(&mut entries, &mut round)?;
         Ok(round)
     }
 
     /// Like [`Self::run`], but stops at the first entry for which the state machine would block. That entry and all later
-    /// ones stay in `deferred`. `tasks` must contain only `Apply` and `Await` tasks, because the others may block.
+    /// ones stay in `unapplied`. `tasks` must contain only `Apply` and `Await` tasks, because the others may block.
     pub(crate) fn try_run(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
     ) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut round = self.run_deferring_last_entries(tasks)?;
-        let mut entries = std::mem::take(&mut self.deferred);
+        let mut round = self.process_tasks(tasks)?;
+        let mut entries = std::mem::take(&mut self.unapplied);
         entries.retain(|(group, _)| !self.halted.contains(group));
         if !entries.is_empty() {
             let outputs = self.machine.try_apply(&entries)?;
@@ -112,24 +115,25 @@ impl<M: StateMachine, P> Applier<M, P> {
             entries.drain(..count);
         }
         entries.shrink_to(IDLE_ITEMS); // frees the memory of a large round
-        self.deferred = entries;
+        self.unapplied = entries;
         Ok(round)
     }
 
-    /// Returns an empty `Apply` task if [`Self::try_run`] has deferred entries. The caller queues it to trigger another round,
-    /// which applies those entries.
-    pub(crate) fn remainder(&self) -> Option<ApplyTask<P>> {
-        let (group, _) = self.deferred.first()?;
+    /// Returns an empty `Apply` task if [`Self::try_run`] has left entries unapplied. The caller queues that task to trigger
+    /// another round, which applies those entries.
+    pub(crate) fn follow_up_task(&self) -> Option<ApplyTask<P>> {
+        let (group, _) = self.unapplied.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
     }
 
-    /// Runs the tasks. The entries of `Apply` tasks are collected, and are applied only when another task depends on them. The
-    /// entries that remain at the end are left in `deferred`, for the caller to apply.
-    fn run_deferring_last_entries(
+    /// Processes the tasks in order. An `Apply` task only collects its entries, so that many entries go to the state machine in one
+    /// call. A task that depends on the collected entries, such as a snapshot, applies them first. The entries that remain after the
+    /// last task are left in `unapplied`, for the caller to apply.
+    fn process_tasks(
         &mut self,
         tasks: Vec<ApplyTask<P>>,
     ) -> Result<Applied<P, M::Output>, M::Error> {
-        let mut entries = std::mem::take(&mut self.deferred);
+        let mut entries = std::mem::take(&mut self.unapplied);
         entries.reserve(tasks.len().next_power_of_two());
         let mut round = Applied::default();
         let mut tasks = tasks.into_iter();
@@ -152,7 +156,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
                 // `Detach` and `Attach` carry a group's apply state from one shard to another.
                 ApplyTask::Detach(group) => {
-                    self.apply(&mut entries, &mut round)?;
+                    self.apply_entries(&mut entries, &mut round)?;
                     let apply_state = self.apply_states.remove(&group).unwrap_or_default();
                     round.detached.push((group, apply_state));
                 }
@@ -176,19 +180,19 @@ impl<M: StateMachine, P> Applier<M, P> {
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
                 // Damage was found in the group's state.
                 ApplyTask::Stop(group, error) => {
-                    self.apply(&mut entries, &mut round)?;
-                    let apply_state = self.apply_states.get(&group);
-                    let applied =
-                        apply_state.map_or(Index::ZERO, |apply_state| apply_state.applied.0);
-                    self.halt(group, applied, error, &mut round);
+                    self.apply_entries(&mut entries, &mut round)?;
+                    let last_applied = self.apply_states.get(&group).map(|state| state.applied);
+                    let (applied_index, _) = last_applied.unwrap_or_default();
+                    self.halt(group, applied_index, error, &mut round);
                 }
-                // The replacement of the damaged state has begun. The entries before this task are still dropped.
+                // The replacement of the damaged state has begun. The group's collected entries are meant for the old state, so
+                // `apply_entries` must drop them while the group is still halted.
                 ApplyTask::Resume(group) => {
-                    self.apply(&mut entries, &mut round)?;
+                    self.apply_entries(&mut entries, &mut round)?;
                     self.halted.remove(&group);
                 }
                 ApplyTask::Remove(group) => {
-                    self.apply(&mut entries, &mut round)?;
+                    self.apply_entries(&mut entries, &mut round)?;
                     self.halted.remove(&group);
                     if let Some(mut apply_state) = self.apply_states.remove(&group) {
                         apply_state.abandon(&mut round.completions);
@@ -196,18 +200,19 @@ impl<M: StateMachine, P> Applier<M, P> {
                     round.snapshots.push(SnapshotTask::Remove(group));
                 }
                 ApplyTask::Save(group, snapshot) => {
-                    self.apply(&mut entries, &mut round)?;
-                    let task = self.save(group, snapshot, &mut round)?;
+                    self.apply_entries(&mut entries, &mut round)?;
+                    let task = self.take_snapshot_view(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
-                // `Keep` flushes a state machine that stores its own state, up to `index`. No snapshot file is written.
+                // `Keep` replaces `Save` for a state machine that stores its own state. A snapshot thread flushes that state up to `index`,
+                // and deletes the group's snapshots before `keep_snapshots_from`. No snapshot file is written.
                 ApplyTask::Keep(group, index, keep_snapshots_from) => {
-                    self.apply(&mut entries, &mut round)?;
+                    self.apply_entries(&mut entries, &mut round)?;
                     let task = SnapshotTask::Keep(group, index, keep_snapshots_from);
                     round.snapshots.push(task);
                 }
                 ApplyTask::Restore(group, snapshot) => {
-                    self.apply(&mut entries, &mut round)?;
+                    self.apply_entries(&mut entries, &mut round)?;
                     self.halted.remove(&group);
                     let apply_state = self.apply_states.entry(group).or_default();
                     apply_state.skip_to((snapshot.index, snapshot.term), &mut round.completions);
@@ -216,12 +221,12 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
             }
         }
-        self.deferred = entries;
+        self.unapplied = entries;
         Ok(round)
     }
 
     /// Applies `entries`, and leaves the vector empty. The entries of halted groups are dropped.
-    fn apply(
+    fn apply_entries(
         &mut self,
         entries: &mut Vec<(GroupId, Entry)>,
         round: &mut Applied<P, M::Output>,
@@ -252,21 +257,22 @@ impl<M: StateMachine, P> Applier<M, P> {
                 continue;
             };
             let apply_state = self.apply_states.entry(group).or_default();
-            let (entry_count_before, mut failure) = (round.entries, None);
+            let entry_count_before = round.entries;
+            let mut first_failure = None;
             for ((_, entry), output) in group_entries.iter().zip(outputs.by_ref()) {
                 match output {
-                    Ok(output) if failure.is_none() && !self.halted.contains(&group) => {
+                    Ok(output) if first_failure.is_none() && !self.halted.contains(&group) => {
                         apply_state.complete(entry, output, &mut round.completions);
                         round.entries += 1;
                     }
                     Ok(_) => panic!("group {group}: an entry was applied behind one that failed"),
                     Err(error) => {
-                        failure.get_or_insert((entry.index, error));
+                        first_failure.get_or_insert((entry.index, error));
                     }
                 }
             }
             if apply_state.waiting.is_empty() {
-                apply_state.waiting.clear(); // frees the memory of an idle group
+                apply_state.waiting.clear(); // an empty queue still holds its allocation, which this frees
             }
             let (applied, _) = apply_state.applied;
             if round.entries > entry_count_before {
@@ -276,7 +282,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     _ => round.marks.push((group, applied)),
                 }
             }
-            if let Some((index, error)) = failure {
+            if let Some((index, error)) = first_failure {
                 self.halt(group, index, error, round);
             }
         }
@@ -298,9 +304,9 @@ impl<M: StateMachine, P> Applier<M, P> {
         }
     }
 
-    /// Returns a task that writes a snapshot from a *view* (a point-in-time copy) of the group's state. Returns `Skip` if no
-    /// snapshot can be taken.
-    fn save<O>(
+    /// Takes a *view* (a point-in-time copy) of the group's state, and returns the task that writes it as a snapshot. Returns a `Skip`
+    /// task if no snapshot can be taken.
+    fn take_snapshot_view<O>(
         &mut self,
         group: GroupId,
         snapshot: Snapshot,
@@ -310,8 +316,9 @@ impl<M: StateMachine, P> Applier<M, P> {
             return Ok(SnapshotTask::Skip(group));
         }
         match self.machine.snapshot(group) {
-            // A state machine may accept entries, apply them later, and fail on one. Its state may thus be behind the snapshot's index.
-            Ok(view) if self.has_applied(group, snapshot.index) => {
+            // The view may be behind the snapshot's index: a state machine may return from `apply` before it has applied the entries,
+            // and may later fail on one of them. Such a view is not saved.
+            Ok(view) if self.is_applied_index(group, snapshot.index) => {
                 Ok(SnapshotTask::Save(group, snapshot, view))
             }
             Ok(_) => Ok(SnapshotTask::Skip(group)),
@@ -324,7 +331,7 @@ impl<M: StateMachine, P> Applier<M, P> {
     }
 
     /// Whether the state machine's applied index for the group is exactly `index`.
-    fn has_applied(&self, group: GroupId, index: Index) -> bool {
+    fn is_applied_index(&self, group: GroupId, index: Index) -> bool {
         let applied = self.machine.applied(group);
         applied.is_ok_and(|applied| applied == index)
     }
@@ -346,11 +353,13 @@ impl<P> ApplyState<P> {
     /// outcome, because their entries are never applied here.
     fn skip_to<O>(&mut self, end: (Index, Term), completions: &mut Vec<Completion<P, O>>) {
         self.applied = end;
+        let (snapshot_index, _) = end;
         while self
             .waiting
             .front()
-            .is_some_and(|(index, ..)| *index <= end.0)
+            .is_some_and(|(index, ..)| *index <= snapshot_index)
         {
+            // `w` is the proposal's index, term and waiter.
             let covered = self.waiting.pop_front().into_iter();
             completions.extend(covered.map(|w| (w.2, Err(ProposeError::Unknown))));
         }
@@ -359,11 +368,15 @@ impl<P> ApplyState<P> {
 
     /// Registers a proposal that waits for the entry with this index and term.
     ///
-    /// In three cases a proposal fails immediately, because in an idle group no later entry would complete it:
-    /// - The index is already applied: a follower learned the proposal's index only after the entry itself. The outcome is unknown.
-    /// - The term is older than that of the last applied entry. The proposal can never commit, and fails as `Replaced`.
-    /// - Other proposals already wait at or above this index, so a new leader has overwritten their entries. Those proposals fail.
-    ///   Their outcome is unknown, because a later leader could still commit their entries.
+    /// A proposal that cannot get its output must fail now, because an idle group applies no later entry that would fail it.
+    ///
+    /// The new proposal fails in two cases:
+    ///
+    /// - Its index is already applied, because a follower has learned that index only after the entry itself. The outcome is unknown.
+    /// - Its term is older than that of the last applied entry. It can never commit, and fails as `Replaced`.
+    ///
+    /// Otherwise it waits, and displaces the proposals that already wait at or above its index. A new leader has overwritten their
+    /// entries. They fail with an unknown outcome, because a later leader could still commit those entries from another replica.
     fn add_waiter<O>(
         &mut self,
         (index, term, waiter): (Index, Term, P),
@@ -390,7 +403,8 @@ impl<P> ApplyState<P> {
         }
     }
 
-    /// Records an applied entry, and completes the proposals up to its index.
+    /// Records an applied entry, and completes the proposals up to its index. The proposal with the entry's index and term gets
+    /// `output`, and the others fail.
     fn complete<O>(&mut self, entry: &Entry, output: O, completions: &mut Vec<Completion<P, O>>) {
         let (_, last_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
         let mut output = Some(output);
@@ -412,7 +426,8 @@ impl<P> ApplyState<P> {
             completions.push((waiter, result));
         }
         if last_term < entry.term {
-            self.fail_older_terms(completions); // within a term, `add_waiter` admits no older proposal
+            // A scan is needed only when the applied term rises. From then on, `add_waiter` refuses proposals of older terms.
+            self.fail_older_terms(completions);
         }
     }
 

@@ -5,6 +5,8 @@
 //!
 //! Each shard has one thread for its turns, and one that applies committed entries. A few more threads serve all shards: they
 //! write and restore snapshots, read old entries from the log, and call [`StateMachine::on_time`].
+//!
+//! An idle group is *quiesced*: its replicas pause their heartbeats and election timers until a *wake-up* message restarts them.
 
 mod addresses;
 mod applying;
@@ -83,7 +85,7 @@ enum TickTask {
     ShortenLog(GroupId, u64),
     /// Deletes a replica. See [`Host::discard`].
     Discard(GroupId),
-    /// Reports that a replica's data has been exported. See [`Host::discard_exported`].
+    /// Ends a replica's wait for the export of its data to a file. See [`Host::discard_exported`].
     DiscardExported(GroupId),
     /// Stops a replica before its export. See [`Host::stop_replica_for_export`].
     StopForExport(GroupId),
@@ -167,13 +169,13 @@ struct Inner<M: StateMachine> {
     proposal_budget: Arc<Budget>,
     /// Limits the disk space of log entries that are kept only for lagging peers.
     peer_budget: Arc<PeerBudget>,
-    /// The state that the shards share with a control plane, which is the layer that manages the groups of a cluster.
+    /// The state that the shards share with a control plane. See `Host::supervision`.
     supervision: Arc<Supervision>,
     metrics: Metrics,
     /// The runtime of the clients' tasks, if the host was started inside a multi-threaded runtime.
     runtime: Option<Handle>,
-    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. The lock keeps a concurrent
-    /// [`Host::lead_again`] from undoing a drain.
+    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. [`Host::lead_again`], which requests
+    /// leaderships back, holds this lock while it runs, so that it cannot undo a concurrent drain.
     is_drained: Mutex<bool>,
     /// The number of shards that are stalled in writing the log or in applying entries.
     stalled_shards: AtomicU32,
@@ -339,9 +341,10 @@ impl<M: StateMachine> Host<M> {
         }
     }
 
-    /// Asks a group to make its state durable, and to keep at most `kept` applied entries in its log. Entries that a live peer
-    /// still needs are also kept, up to the node's limit for such entries. The request is ignored if the group is moving to another
-    /// shard.
+    /// Asks a group to make its state durable, and then to compact its log down to at most `kept` applied entries. The request is
+    /// ignored if the group is moving to another shard.
+    ///
+    /// Unlike `Host::compact`, this also keeps the entries that a live peer still needs, up to the node's limit for such entries.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
@@ -378,8 +381,8 @@ impl<M: StateMachine> Host<M> {
         self.add_tick_task(group, TickTask::Discard(group));
     }
 
-    /// Reports that a replica's data has been exported to a file. A replica that waited for that export is then deleted, or follows
-    /// its group again. See [`Shard::discard_exported`].
+    /// Reports that a replica's data has been exported to a file. A replica that waited for that export is then deleted or,
+    /// despite the method's name, follows its group again. See [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::DiscardExported(group));
@@ -498,11 +501,14 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Executes the effects of a turn: its log write, messages, tasks, events and responses. Returns the appends that the transport
-    /// dropped.
+    /// Executes the effects of a turn: its log write, messages, tasks, events and responses. Returns the `AppendEntries` messages
+    /// that the transport has dropped.
     ///
-    /// The order matters. The log write comes first, so that everything sent is at least queued for the disk. Events come
-    /// before responses, so that a client whose request is refused because the group has left this node can already see that event.
+    /// The order matters:
+    ///
+    /// - The log write comes first, so that everything sent is at least queued for the disk.
+    /// - Events come before responses. If a request fails because this node has left the group, its client can thus already see the
+    ///   `Left` event.
     fn execute_effects(
         &self,
         shard_id: usize,
@@ -514,7 +520,8 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.on_fatal_error(&error);
-            // Only the messages that end an idle peer's pause of its election timer are still sent. They depend on no durable state.
+            // Wake-ups are still sent, because quiesced peers would otherwise not notice that this node has stopped. They depend on
+            // no durable state. All other messages are dropped.
             effects
                 .send
                 .retain(|envelope| envelope.message.is_wake_up_call());
@@ -535,8 +542,9 @@ impl<M: StateMachine> Inner<M> {
             transport.introduce_peer(node, address);
         }
         // A node that has lost its data sends a join request to replace the member that has its id. That member might still be
-        // running, as a "twin" of this node. The request is therefore dropped until the transport has found no twin at the member's
-        // address. `is_join_requested` is true if an operator has told this node to join.
+        // running in another process, a "twin" of this node. The transport therefore probes the member's address, and the request is
+        // dropped until the probe has found no twin. `is_join_requested` is true while a `Host::join` call waits. A twin that has
+        // become silent then counts as gone. All other messages have no address to check.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
             address_to_check.is_none_or(|(address, is_join_requested)| {
@@ -555,7 +563,7 @@ impl<M: StateMachine> Inner<M> {
         }
         // Committed entries are queued for the shard's apply thread. A small batch is returned instead, and this thread applies it
         // after sending the responses.
-        let inline_apply_tasks = self.queue_apply_tasks(shard_id, effects.apply);
+        let inline_apply_tasks = self.queue_or_return_tasks(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.push_snapshot_task(task) {
                 break; // stopping

@@ -88,15 +88,17 @@ impl<S> InMemory<S> {
         min_applied: Index,
         inspect: impl FnOnce(&S) -> T,
     ) -> Result<T, ReadError> {
-        let gone = || ReadError::UnknownGroup(group); // the group was removed from this node meanwhile
-        let found = self.find(group).ok_or_else(gone)?;
+        // A caller passes an index that it has already seen applied. A missing or older state therefore means that the group has
+        // since been removed from this node.
+        let removed = || ReadError::UnknownGroup(group);
+        let found = self.find(group).ok_or_else(removed)?;
         let found = found.lock();
         if found.has_failed {
             return Err(ReadError::Stateless(group)); // a command may be partly applied
         }
         (min_applied <= found.applied)
             .then(|| inspect(&found.state))
-            .ok_or_else(gone)
+            .ok_or_else(removed)
     }
 
     fn find(&self, group: GroupId) -> Option<Arc<Mutex<Group<S>>>> {
@@ -118,7 +120,9 @@ impl<S: State> InMemory<S> {
 }
 
 impl<S: State> Group<S> {
-    /// Applies one entry, and returns its output if it is a command. After a panic, this call and all later ones fail.
+    /// Applies one entry. Returns the output of a command, or `None` for any other entry.
+    ///
+    /// A command that panics makes this call fail. All later calls fail too, until a snapshot replaces the state.
     fn apply(&mut self, entry: &Entry) -> Result<Option<S::Output>, GroupError> {
         let failed = || {
             GroupError::Damaged(format!(
@@ -129,7 +133,7 @@ impl<S: State> Group<S> {
         if self.has_failed {
             return Err(failed());
         }
-        // An empty entry is a leader's no-op.
+        // Configuration changes and a leader's no-op are not commands. An entry with an empty payload counts as a no-op.
         let is_command = entry.kind == EntryKind::Normal && !entry.payload.is_empty();
         let state = &mut self.state;
         let apply = AssertUnwindSafe(|| is_command.then(|| state.apply(&entry.payload)));
@@ -168,17 +172,22 @@ impl<S: State> StateMachine for InMemory<S> {
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Infallible> {
         let mut outputs = Vec::with_capacity(entries.len());
-        // A run is a sequence of consecutive entries of one group. The first loop only prefetches each run's state into the CPU
-        // cache. The second loop applies the entries.
-        let runs = entries.chunk_by(|one, next| one.0 == next.0);
+        // A run is a sequence of consecutive entries of one group.
+        let runs = entries.chunk_by(|(id, _), (next_id, _)| id == next_id);
+        // Prefetch the state of each run's group into the CPU cache.
         let groups = self.groups.lock();
-        for group in runs.clone().filter_map(|run| groups.get(&run[0].0)) {
-            multiraft_engine::prefetch::value(&**group);
+        for run in runs.clone() {
+            let (id, _) = run[0];
+            if let Some(group) = groups.get(&id) {
+                multiraft_engine::prefetch::value(&**group);
+            }
         }
         drop(groups);
         for run in runs {
-            let group = self.find_or_create(run[0].0);
-            let apply = |(_, entry): &(GroupId, Entry)| group.lock().apply(entry); // readers can run between entries
+            let (id, _) = run[0];
+            let group = self.find_or_create(id);
+            // The group is locked for one entry at a time, so that readers can run between entries.
+            let apply = |(_, entry): &(GroupId, Entry)| group.lock().apply(entry);
             outputs.extend(run.iter().map(apply));
         }
         Ok(outputs)

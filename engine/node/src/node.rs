@@ -197,8 +197,8 @@ impl Builder {
     /// A setting is invalid, or the directory or the address cannot be used.
     pub async fn start<M: StateMachine>(self, machine: M) -> Result<Node<M>, StartError> {
         let node = NodeId::new(self.id).ok_or(StartError::Id)?;
-        let listen = address(&self.listen)?;
-        let advertise = self.advertise.as_deref().map(address).transpose()?;
+        let listen = parse_address(&self.listen)?;
+        let advertise = self.advertise.as_deref().map(parse_address).transpose()?;
         if advertise.is_none() && matches!(listen.host.as_str(), "0.0.0.0" | "::") {
             return Err(StartError::Everywhere(self.listen));
         }
@@ -207,15 +207,15 @@ impl Builder {
             node,
         };
         let (dir, configure_log) = (self.dir, self.configure_log);
-        let opened = spawn_blocking(move || {
+        let opening = spawn_blocking(move || {
             let mut options = Options::new(dir.join("log"), identity);
             configure_log(&mut options);
             let log = LogDb::open(options)?;
             let snapshots = SnapshotDir::open_dir(&dir.join("snapshots"), log.incarnation())?;
             Ok::<_, multiraft_logdb::Error>((log, snapshots))
         });
-        let (log, snapshots) = opened.await??;
-        let net = multiraft_transport::Config {
+        let (log, snapshots) = opening.await??;
+        let transport_config = multiraft_transport::Config {
             host: listen.host.clone(),
             port: listen.port,
             advertise: advertise.clone(),
@@ -223,7 +223,8 @@ impl Builder {
             is_exposed: self.trusts_network,
             ..multiraft_transport::Config::new(self.cluster, node, log.incarnation())
         };
-        let transport = TcpTransport::bind(net, snapshots.clone(), Handle::current()).await?;
+        let transport =
+            TcpTransport::bind(transport_config, snapshots.clone(), Handle::current()).await?;
         let bound_address = PeerAddress {
             port: transport.local_addr().port(),
             ..listen
@@ -241,10 +242,10 @@ impl Builder {
             events: self.events,
             connections: Arc::new(NullSink),
         };
-        let host = spawn_blocking(move || Host::start(config, parts));
+        let starting = spawn_blocking(move || Host::start(config, parts));
         Ok(Node {
             address: advertise.unwrap_or(bound_address).to_string(),
-            host: Arc::new(host.await??),
+            host: Arc::new(starting.await??),
             log,
             request_timeout: REQUEST_TIMEOUT_ELECTIONS
                 * election_timeout.max(Duration::from_secs(1)),
@@ -253,7 +254,7 @@ impl Builder {
 }
 
 /// Parses `HOST:PORT`.
-fn address(text: &str) -> Result<PeerAddress, StartError> {
+fn parse_address(text: &str) -> Result<PeerAddress, StartError> {
     let parts = text.rsplit_once(':');
     let parts = parts.and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) = parts.ok_or_else(|| StartError::Address(text.to_owned()))?;
@@ -305,11 +306,15 @@ impl<M: StateMachine> Node<M> {
     /// The call has no effect if this node already has the group, whatever its members are. A service can therefore
     /// repeat it at each start.
     ///
-    /// On a *wiped* node, which has lost its data directory, this call rejoins the group once the other voters have a quorum. Reads
-    /// on that node fail until it is a voter again.
+    /// A *wiped* node is one that has lost its data directory. The other members detect that, and count the node again only after it
+    /// has rejoined the group. This call starts the rejoin, which needs a quorum of the other voters. Reads on the wiped node fail until
+    /// it is a voter again.
     ///
-    /// Acknowledged commands can be lost if wiped nodes are a majority of `members`. A member that has been absent since the wiped
-    /// nodes were added to the group counts towards that majority too, because it cannot detect that they were wiped.
+    /// Acknowledged commands can be lost if these nodes together are a majority of `members`:
+    ///
+    /// - The wiped nodes.
+    /// - The members that have been absent since those nodes were added to the group. Such a member has never seen the lost data
+    ///   directories, so it cannot detect the wipe.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
@@ -410,7 +415,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     /// Waits until the [state machine](Self::machine) has applied all of the group's commands that were acknowledged
-    /// before the call. Returns an index. A read is linearizable if it sees a state that has applied that index.
+    /// before the call. Returns the read index (thesis §6.4): a read is linearizable if it sees a state that has applied that index.
     ///
     /// # Errors
     /// No leader confirmed the read in time, or this node has no usable state of the group. A retry is always safe.
@@ -454,7 +459,8 @@ impl<M: StateMachine> Node<M> {
             log.close();
             flushed
         });
-        stopped.await.unwrap_or(Ok(())) // a stopping runtime has dropped the task
+        // The task has no result if it has panicked, or if a stopping runtime has dropped it.
+        stopped.await.unwrap_or(Ok(()))
     }
 }
 
@@ -497,7 +503,7 @@ pub(crate) fn membership<A: AsRef<str>>(
     let member = |(id, text): (u32, A)| {
         let member = Member {
             role: MemberRole::Voter,
-            address: address(text.as_ref())?,
+            address: parse_address(text.as_ref())?,
         };
         Ok((NodeId::new(id).ok_or(StartError::Id)?, member))
     };

@@ -49,7 +49,7 @@ struct SessionRecord {
     output: Vec<u8>,
 }
 
-/// The result of applying a command to a [`Once`].
+/// The result of applying a command to a [`Once`], which is the response to its client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Told {
     /// A session with this id has begun.
@@ -76,7 +76,8 @@ impl<S> Once<S> {
         self.clock
     }
 
-    fn begin(&mut self) -> Told {
+    /// Creates a session. Evicts the least recently used one if the group then has too many.
+    fn begin_session(&mut self) -> Told {
         let id = self.advance_clock();
         let record = SessionRecord {
             last_used: id,
@@ -96,7 +97,7 @@ impl<S> Once<S> {
 
 impl<S: State<Output = Vec<u8>>> Once<S> {
     /// Applies a session's command unless it is a duplicate. `command` starts with the session's id and the sequence number.
-    fn call(&mut self, mut command: &[u8]) -> Result<Told, TryGetError> {
+    fn apply_session_command(&mut self, mut command: &[u8]) -> Result<Told, TryGetError> {
         let (id, sequence) = (command.try_get_u64_le()?, command.try_get_u64_le()?);
         let now = self.advance_clock();
         let Some(record) = self.sessions.get_mut(&id) else {
@@ -115,41 +116,37 @@ impl<S: State<Output = Vec<u8>>> Once<S> {
         Ok(Told::Output(record.output.clone()))
     }
 
-    /// Decodes a snapshot that `save` has written. Returns `None` or an error if it is invalid.
-    fn decode_snapshot(mut saved: &[u8]) -> Result<Option<Self>, TryGetError> {
-        let Some(sessions) = saved.strip_prefix(&MAGIC) else {
+    /// Decodes a snapshot that `save` has written: [`MAGIC`], the clock, the number of sessions, the sessions, and the wrapped state.
+    /// Returns `None` if the bytes are invalid.
+    fn decode_snapshot(saved: &[u8]) -> Option<Self> {
+        let Some(mut unread) = saved.strip_prefix(&MAGIC) else {
             let state = S::load(saved); // a snapshot from before the state had sessions
-            return Ok(state.map(|state| Self {
+            return state.map(|state| Self {
                 state,
                 ..Self::default()
-            }));
+            });
         };
-        saved = sessions;
         let mut once = Self {
-            clock: saved.try_get_u64_le()?,
+            clock: unread.try_get_u64_le().ok()?,
             ..Self::default()
         };
-        for _ in 0..saved.try_get_u64_le()? {
-            let id = saved.try_get_u64_le()?;
-            let (last_used, sequence) = (saved.try_get_u64_le()?, saved.try_get_u64_le()?);
-            let bytes = saved.try_get_u64_le()?;
-            let Some((output, rest)) = usize::try_from(bytes)
-                .ok()
-                .and_then(|bytes| saved.split_at_checked(bytes))
-            else {
-                return Ok(None);
-            };
-            let output = output.to_vec();
-            saved = rest;
+        let session_count = unread.try_get_u64_le().ok()?;
+        for _ in 0..session_count {
+            let id = unread.try_get_u64_le().ok()?;
+            let last_used = unread.try_get_u64_le().ok()?;
+            let sequence = unread.try_get_u64_le().ok()?;
+            let output_len = usize::try_from(unread.try_get_u64_le().ok()?).ok()?;
+            let (output, rest) = unread.split_at_checked(output_len)?;
+            unread = rest;
             once.by_last_use.insert(last_used, id);
             let record = SessionRecord {
                 last_used,
                 sequence,
-                output,
+                output: output.to_vec(),
             };
             once.sessions.insert(id, record);
         }
-        Ok(S::load(saved).map(|state| Self { state, ..once }))
+        S::load(unread).map(|state| Self { state, ..once })
     }
 }
 
@@ -163,8 +160,8 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
             return Told::Output(self.state.apply(command));
         };
         match session_command.split_first() {
-            Some((&BEGIN, [])) => self.begin(),
-            Some((&CALL, rest)) => self.call(rest).unwrap_or(Told::Malformed),
+            Some((&BEGIN, [])) => self.begin_session(),
+            Some((&CALL, rest)) => self.apply_session_command(rest).unwrap_or(Told::Malformed),
             _ => Told::Malformed,
         }
     }
@@ -185,7 +182,7 @@ impl<S: State<Output = Vec<u8>>> State for Once<S> {
     }
 
     fn load(saved: &[u8]) -> Option<Self> {
-        Self::decode_snapshot(saved).ok().flatten()
+        Self::decode_snapshot(saved)
     }
 }
 
@@ -279,8 +276,8 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
             let Some(pending) = &mut self.pending else {
                 return Err(SessionError::Unknown(ProposeError::Unknown));
             };
-            // The flag is set first, because this future may be dropped while the command is in flight.
-            let was_sent = std::mem::replace(&mut pending.was_sent, true);
+            // `was_sent` is set before the proposal, because this future may be dropped while the command is in flight.
+            let was_sent_before = std::mem::replace(&mut pending.was_sent, true);
             let command = pending.command.clone();
             match self.node.propose(self.group, command).await {
                 Ok(Some(Told::Output(output))) => {
@@ -293,13 +290,13 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
                 }
                 // Try again. The session makes a duplicate harmless.
                 Err(ProposeError::Unknown) if Instant::now() < deadline => {}
-                // The proposal has returned no result, or a result without an output, such as `Told::Overtaken`.
+                // The entry was applied, but its result has no output of the command. `Told::Overtaken` is an example.
                 Ok(_) => return Err(SessionError::Unknown(ProposeError::Unknown)),
                 Err(error @ (ProposeError::Unknown | ProposeError::Stopped)) => {
                     return Err(SessionError::Unknown(error));
                 }
                 // This attempt was refused, but an earlier one may have taken effect.
-                Err(error) if was_sent => return Err(SessionError::Unknown(error)),
+                Err(error) if was_sent_before => return Err(SessionError::Unknown(error)),
                 Err(error) => {
                     self.pending = None;
                     return Err(SessionError::Refused(error));

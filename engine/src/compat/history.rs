@@ -1,13 +1,18 @@
-//! Encodes a summary of a replica's log, and carries it in a [`Membership`] as a [note](super::notes). A note is an optional field of
-//! the encoded membership, which earlier releases skip.
+//! Encodes a summary of a replica's log, and carries it in a [`Membership`].
 //!
-//! Two logs can have different entries at the same index and term, for example if a group was created twice. Each leader therefore
-//! draws a random number for its term, called a **mark**. A [`HistorySummary`] has a replica's commit index and the marks of its
-//! recent terms (its **lineage**). [`crate::raft::extensions::lineage`] explains how replicas compare them.
+//! Two logs can have different entries at the same index and term, for example if a group was created twice. To detect that, each
+//! leader draws a random number for its term. A **mark** records that number, with the term and its position in the log. A
+//! [`HistorySummary`] has a replica's commit index and the marks of its recent terms (its **lineage**).
+//! [`crate::raft::extensions::lineage`] explains how replicas compare summaries.
 //!
-//! The summary must be sent to peers, and stored in the group's metadata in the log. It is sent in `Message::Removed`, the message
-//! that reports a replica's membership. Earlier releases have fixed both encodings, and each has a membership but no spare field.
-//! The summary is therefore attached to that membership, and is detached after decoding.
+//! A summary has two destinations:
+//!
+//! - The group's metadata in the log.
+//! - The peers. It is sent in `Message::Removed`, which despite its name is the general report of a replica's membership.
+//!
+//! Earlier releases have fixed both encodings. Neither has a spare field, but both contain a membership. The summary is therefore
+//! attached to that membership, and is detached after decoding. It is encoded as a [note](super::notes): an optional field of the
+//! membership, which earlier releases skip.
 //!
 //! The note's text is hexadecimal numbers, separated by spaces: a head of six numbers, and then four for each mark.
 
@@ -22,7 +27,9 @@ use crate::types::{Index, Term};
 
 /// A summary that is attached to a membership for storage or transmission. Comparisons of memberships ignore it.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct AttachedSummary(Option<Box<HistorySummary>>);
+pub(crate) struct AttachedSummary {
+    summary: Option<Box<HistorySummary>>,
+}
 
 impl PartialEq for AttachedSummary {
     fn eq(&self, _: &Self) -> bool {
@@ -39,7 +46,7 @@ impl Hash for AttachedSummary {
 impl AttachedSummary {
     /// Adds the summary to an encoded membership.
     pub(crate) fn write(&self, encoded: Bytes) -> Bytes {
-        match &self.0 {
+        match &self.summary {
             Some(summary) => Note::History.add_text(encoded, summary.encode()),
             None => encoded,
         }
@@ -48,29 +55,31 @@ impl AttachedSummary {
     /// Reads what [`Self::write`] added.
     pub(crate) fn read(encoded: &[u8]) -> Self {
         let text = Note::History.find_text(encoded);
-        Self(
-            text.and_then(|text| HistorySummary::decode(&text))
-                .map(Box::new),
-        )
+        let summary = text.and_then(|text| HistorySummary::decode(&text));
+        Self {
+            summary: summary.map(Box::new),
+        }
     }
 }
 
 impl Membership {
-    /// Attaches a summary. It is unrelated to `formats`, but is kept there because a new private field in `Membership` itself would
-    /// break the public API.
+    /// Attaches a summary.
+    ///
+    /// The summary is stored inside the field `formats`, although it is unrelated to the command versions there. A new private field
+    /// in `Membership` itself would break the public API.
     pub(crate) fn with_history_summary(mut self, summary: HistorySummary) -> Self {
-        self.formats.history_summary = AttachedSummary(Some(Box::new(summary)));
+        self.formats.history_summary.summary = Some(Box::new(summary));
         self
     }
 
     pub(crate) fn history_summary(&self) -> Option<&HistorySummary> {
-        self.formats.history_summary.0.as_deref()
+        self.formats.history_summary.summary.as_deref()
     }
 
     pub(crate) fn take_history_summary(&mut self) -> Option<HistorySummary> {
         self.formats
             .history_summary
-            .0
+            .summary
             .take()
             .map(|summary| *summary)
     }
@@ -85,21 +94,21 @@ impl Membership {
 impl HistorySummary {
     /// Returns the text of the note.
     pub(crate) fn encode(&self) -> String {
-        // The head has six numbers:
-        // - the random number of the leader that wrote entry 1, or `u64::MAX` if it is unknown;
-        // - the index and the term of the last committed entry;
-        // - whether the sender leads;
-        // - the nonce of the request to which the summary responds;
-        // - the last index that the receiver has acknowledged to this leader.
+        let (commit_index, commit_term) = self.commit;
         let head = [
+            // The random number of the leader that wrote entry 1, or `u64::MAX` if it is unknown.
             self.lineage.founding.map_or(u64::MAX, u64::from),
-            self.commit.0.0,
-            self.commit.1.0,
+            commit_index.0,
+            commit_term.0,
+            // Whether the sender is the leader.
             u64::from(self.leads),
+            // The nonce of the request to which the summary responds, or 0.
             self.nonce,
+            // If the sender is the leader, the last index that the receiver has acknowledged to it.
             self.acknowledged.0,
         ];
-        // Release 0.4.0 reads only the first `RETAINED_MARKS` marks, so the newest that many are written first. `decode` sorts them.
+        // Release 0.4.0 reads only the first `RETAINED_MARKS` marks, and must get the newest ones. Those are therefore written first,
+        // and the older ones follow. `decode` restores the order.
         let marks = &self.lineage.marks;
         let (older, newest) = marks.split_at(marks.len().saturating_sub(RETAINED_MARKS));
         let marks = newest.iter().chain(older).flat_map(|mark| {
@@ -120,7 +129,7 @@ impl HistorySummary {
         let words = text.split(' ');
         let mut numbers = words.map(|word| u64::from_str_radix(word, 16).ok());
         let mut next = || numbers.next().flatten();
-        let founding = u32::try_from(next()?).ok();
+        let founding = u32::try_from(next()?).ok(); // `u64::MAX` becomes `None`
         let commit = (Index(next()?), Term(next()?));
         let (leads, nonce, acknowledged) = (next()? == 1, next()?, Index(next()?));
         let marks = std::iter::from_fn(|| {

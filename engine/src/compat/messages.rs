@@ -3,26 +3,35 @@
 //! `Message` cannot gain variants: it was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Newer
 //! messages therefore reuse existing variants, in ways that an earlier release ignores or refuses.
 //!
-//! The first two exchanges in the table below need a nonce, a random number in the request that identifies the response:
+//! Two kinds of requests carry a nonce. It is a random number that the response repeats, so that the requester can recognise it:
 //!
 //! - A *history* request asks for a summary of the receiver's log, to check that two replicas' logs have the same origin.
 //! - A *barrier* request asks for a committed index, which a joining replica needs before it may vote.
 //!
-//! | `Rpc` | Sent as this `Message` | What a receiver of an earlier release does |
+//! | `Rpc` | Sent as this `Message` | What a node of an earlier release does with it |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
-//! | `HistoryUnsupported` | That refusal, which repeats the nonce | It only sends this message. |
-//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with the summary in an [optional field](super::notes) | It skips that field, and ignores a membership that lists its node. |
+//! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | It sends this in response to a `HistoryRequest`. |
+//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed` | It ignores the message if the membership in it lists that node. |
 //! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | A leader confirms the read with a quorum. |
-//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It only sends this message. |
+//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It sends this in response to a `BarrierRequest`. |
 //! | `WakeUp`, `MembershipRequest` | `AmIMember` | It restarts the timers of an idle group, and responds only to a non-member. |
 //! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | A follower ignores it. |
-//! | `Join` without a barrier | `Join` in term 0 | It ignores the term. |
+//! | `Join` of a node that still waits for its `BarrierResponse` | `Join` in term 0 | It ignores the term. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
-//! The messages of one row share a wire form, so `decode` cannot tell which of them was sent. It returns `MembershipRequest` for
-//! `WakeUp`, `LeadershipRequest` for `LeadershipOffer`, and an `AppendEntriesResponse` for `StaleTerm`. For `Removed`, it chooses
-//! by the presence of the summary. The core's handlers cover each meaning. [`Rpc`] documents the purpose of each message.
+//! `Removed` has the sender's membership. The sender's log summary is an [optional field](super::notes) of that membership, which
+//! an earlier release skips.
+//!
+//! Some messages share a wire form, so `decode` cannot tell which of them was sent. It returns one of them, and the core's handler
+//! for that one also covers the others:
+//!
+//! - `WakeUp` arrives as `MembershipRequest`.
+//! - `LeadershipOffer` arrives as `LeadershipRequest`.
+//! - `StaleTerm` arrives as `AppendEntriesResponse`.
+//! - Each of the three forms of `Removed` arrives as `HistoryResponse` if it has a log summary, and otherwise as `RemovalNotice`.
+//!
+//! [`Rpc`] documents the purpose of each message.
 
 use std::sync::Arc;
 
@@ -35,8 +44,8 @@ use crate::types::{Index, Term};
 /// The nonces by which a replica recognises the responses to its own requests.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Nonces {
-    /// The nonce of history requests. It is `None` if this node or the sender has no incarnation (the random id of a data
-    /// directory). Such nodes compare no histories.
+    /// The nonce of history requests. It is `None` if this node and the sender do not compare histories, because one of them has no
+    /// incarnation (the random id of a data directory).
     pub history: Option<u64>,
     /// The nonce of barrier requests. It is `None` unless the replica is joining, or must rejoin because it may have lost data.
     pub barrier: Option<u64>,
@@ -133,13 +142,16 @@ pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
     Incoming { sender, rpc }
 }
 
-/// Returns the wire form of a message, and the term for its envelope. `queued` has the messages that the sender has already queued.
-/// The result may share its membership with one of them (see `encode_report`).
+/// Returns the wire form of a message, and the term for its envelope. That term is the sender's `term`, or 0 where the table above
+/// says so.
+///
+/// `queued` has the messages that the sender has already queued. It only serves to save memory: see `encode_report`.
 #[inline]
 pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message, Term) {
     let message = match rpc {
         Rpc::HistoryRequest { nonce } => return (history_request(nonce), Term::ZERO),
-        // With the leader's term, the request would count as the sender's confirmation of that leadership.
+        // A leader counts a `ReadIndex` in its own term as the sender's confirmation that it still leads. The sender of a barrier
+        // request must not count towards that quorum, so it uses term 0.
         Rpc::BarrierRequest { nonce } => {
             return (Message::ReadIndex { request: nonce }, Term::ZERO);
         }
@@ -225,8 +237,8 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // `configuration` is the index of the candidate's last applied configuration change. The highest possible value makes an
-        // earlier release respond, whichever incarnation the sender has.
+        // `configuration` is normally the index of the candidate's last applied configuration change. With the highest possible
+        // value, an earlier release responds even if it knows the sender by another incarnation.
         configuration: Index(u64::MAX),
     })
 }
@@ -252,7 +264,8 @@ fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
 
 /// Encodes a report (the sender's membership, applied index and history) as `Removed`.
 ///
-/// Any node can request reports repeatedly. To save memory, equal reports in a row share one allocation of the membership.
+/// Attaching the history copies the membership, and any node can request reports repeatedly. To save memory, a report reuses the
+/// copy in the last queued message if that message has the same membership and history.
 fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     let Report {
         membership,
@@ -288,14 +301,16 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
 }
 
 impl Message {
-    /// Whether the message can wake a quiesced replica, which is idle and runs no election timer. No second such message may follow,
-    /// so a transport may drop this one only by closing the connection.
+    /// Whether the message can wake a quiesced replica, which is idle and runs no election timer.
+    ///
+    /// The sender might never repeat the message. A transport that drops it must therefore close the connection, so that the receiver
+    /// notices the loss.
     #[doc(hidden)]
     pub fn is_wake_up_call(&self) -> bool {
         matches!(self, Self::AmIMember)
     }
 
-    /// Whether the message asks if its sender is still a member.
+    /// Whether the message asks if its sender is still a member. A wake-up has the same wire form, so it also counts.
     pub(crate) fn is_membership_request(&self) -> bool {
         matches!(self, Self::AmIMember)
     }

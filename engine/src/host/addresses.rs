@@ -25,9 +25,9 @@ struct Entries {
     /// The peer list of each group.
     groups: BTreeMap<GroupId, Arc<[(NodeId, PeerAddress)]>>,
     /// Lets groups with equal peer lists share one allocation.
-    lists: Interner<[(NodeId, PeerAddress)]>,
-    /// The number of groups that list each address of each peer.
-    peers: BTreeMap<NodeId, BTreeMap<PeerAddress, usize>>,
+    interner: Interner<[(NodeId, PeerAddress)]>,
+    /// For each peer and each of its addresses, the number of groups that list that address.
+    group_counts: BTreeMap<NodeId, BTreeMap<PeerAddress, usize>>,
 }
 
 impl AddressBook {
@@ -58,9 +58,10 @@ impl Entries {
             self.groups.insert(group, old);
             return Vec::new();
         }
+        // The new list is counted before the old one is released, so that an address in both is not reported as changed.
         let mut changed = Vec::new();
         for (node, address) in &peers {
-            let counts = self.peers.entry(*node).or_default();
+            let counts = self.group_counts.entry(*node).or_default();
             let count = counts.entry(address.clone()).or_default();
             *count += 1;
             if *count == 1 {
@@ -68,13 +69,13 @@ impl Entries {
             }
         }
         for (node, address) in &*old {
-            if self.remove(*node, address) {
+            if self.release_address(*node, address) {
                 changed.push(*node);
             }
         }
         if !peers.is_empty() {
             let mut peers = peers.into();
-            self.lists.intern(&mut peers);
+            self.interner.intern(&mut peers);
             self.groups.insert(group, peers);
         }
         changed.sort_unstable();
@@ -82,9 +83,9 @@ impl Entries {
         changed
     }
 
-    /// Removes one group's reference to an address. Returns whether it was the last reference.
-    fn remove(&mut self, node: NodeId, address: &PeerAddress) -> bool {
-        let Some(addresses) = self.peers.get_mut(&node) else {
+    /// Counts one group fewer for an address. Returns true if no group lists the address any more, in which case it is removed.
+    fn release_address(&mut self, node: NodeId, address: &PeerAddress) -> bool {
+        let Some(addresses) = self.group_counts.get_mut(&node) else {
             return false;
         };
         let count = addresses.entry(address.clone()).or_default();
@@ -94,14 +95,15 @@ impl Entries {
         }
         addresses.remove(address);
         if addresses.is_empty() {
-            self.peers.remove(&node);
+            self.group_counts.remove(&node);
         }
         true
     }
 
     /// Returns a peer's addresses. The address that most groups list comes first.
     fn addresses(&self, node: NodeId) -> Vec<PeerAddress> {
-        let mut addresses: Vec<_> = self.peers.get(&node).into_iter().flatten().collect();
+        let counts = self.group_counts.get(&node);
+        let mut addresses: Vec<_> = counts.into_iter().flatten().collect();
         addresses.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
         addresses
             .into_iter()
@@ -144,7 +146,7 @@ mod tests {
         assert_eq!(entries.set(GroupId(2), Vec::new()), [two]);
         assert_eq!(hosts(&entries), ["a"]);
         assert_eq!(entries.set(GroupId(3), Vec::new()), [two]);
-        assert!(hosts(&entries).is_empty() && !entries.peers.contains_key(&two));
+        assert!(hosts(&entries).is_empty() && !entries.group_counts.contains_key(&two));
         assert_eq!(entries.groups.len(), 1);
     }
 }

@@ -3,9 +3,12 @@
 //! Each shard has an *apply stage* for this work: a task queue with its own thread, so that a slow state machine delays no
 //! heartbeat. The processing of one batch of tasks is called a *round*.
 //!
-//! A short round runs *inline*, which means in the shard's loop instead of on the stage's thread. It stops at the first entry that
-//! the state machine cannot [apply without blocking](StateMachine::try_apply), and leaves the rest to the thread. A round runs
-//! inline only while the queue is empty, so tasks keep their order.
+//! A short round runs *inline*, which means in the shard's loop instead of on the stage's thread. A round runs inline only while
+//! the queue is empty, so tasks keep their order. The limits of a short round depend on the state machine:
+//!
+//! - If it never blocks (`applies_inline`), the round must take at most a tenth of a tick, at the speed of the last round.
+//! - If it may block, the round has small, fixed limits, and the state machine must allow calls from any thread. The round stops at
+//!   the first entry that cannot be [applied without blocking](StateMachine::try_apply), and leaves the rest to the stage's thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,14 +24,14 @@ use crate::shard::{ApplyTask, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::traits::LogError;
 
-/// For a state machine that never blocks ([`StateMachine::applies_inline`]), a round runs inline if it would take at most a tenth
-/// of a tick at the speed of the last round.
+/// For a state machine that never blocks, the expected duration of an inline round is at most a tick divided by this number.
 const INLINE_TICK_DIVISOR: u32 = 10;
-/// The maximum bytes of an inline round for such a state machine, however fast the last round was.
+/// For a state machine that never blocks, the maximum bytes of an inline round, however fast the last round was.
 const MAX_INLINE_BYTES: usize = 1 << 20;
-/// The limits of an inline round for a state machine that may block.
-const MAX_TRY_APPLY_BYTES: usize = 128 << 10;
-const MAX_TRY_APPLY_ENTRIES: u64 = 64;
+/// For a state machine that may block, the maximum bytes of an inline round.
+const MAX_INLINE_BYTES_IF_BLOCKING: usize = 128 << 10;
+/// For a state machine that may block, the maximum entries of an inline round.
+const MAX_INLINE_ENTRIES_IF_BLOCKING: u64 = 64;
 
 type RoundResult<M> =
     Result<Applied<Proposal<M>, <M as StateMachine>::Output>, <M as StateMachine>::Error>;
@@ -41,8 +44,8 @@ pub(super) struct ApplyStage<M: StateMachine> {
     applier: Mutex<Option<Applier<M, Proposal<M>>>>,
     /// The number of tasks that entered the mailbox and whose results have not been reported yet.
     queued: AtomicUsize,
-    /// The maximum entries of an inline round, computed from the speed of the last round.
-    inline_entries: AtomicU64,
+    /// For a state machine that never blocks, the maximum entries of an inline round. It follows the speed of the last round.
+    max_inline_entries: AtomicU64,
     /// When the current round began. `None` between rounds.
     round_start: Mutex<Option<Instant>>,
 }
@@ -53,7 +56,7 @@ impl<M: StateMachine> ApplyStage<M> {
             mailbox: Mailbox::default(),
             applier: Mutex::new(Some(Applier::new(Arc::clone(machine)))),
             queued: AtomicUsize::new(0),
-            inline_entries: AtomicU64::new(0),
+            max_inline_entries: AtomicU64::new(0),
             round_start: Mutex::default(),
         }
     }
@@ -76,7 +79,8 @@ impl<M: StateMachine> ApplyStage<M> {
         if let Some(nanos_per_entry) = elapsed.as_nanos().checked_div(entries as u128) {
             let max_entries = (tick / INLINE_TICK_DIVISOR).as_nanos() / nanos_per_entry.max(1);
             let max_entries = u64::try_from(max_entries).unwrap_or(u64::MAX);
-            self.inline_entries.store(max_entries, Ordering::Relaxed);
+            self.max_inline_entries
+                .store(max_entries, Ordering::Relaxed);
         }
     }
 
@@ -98,12 +102,14 @@ impl<M: StateMachine> ApplyStage<M> {
 impl<M: StateMachine> Inner<M> {
     /// Decides where a shard's tasks run. If they should run inline, returns them for [`Self::apply_inline`]. Otherwise queues
     /// them for the stage's thread, and returns an empty vector.
-    pub(super) fn queue_apply_tasks(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
+    pub(super) fn queue_or_return_tasks(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
         tasks.retain(|task| {
             match task {
-                // `Save` captures the state for a snapshot. It may run only if a snapshot thread is waiting to write that state.
-                // Otherwise the task is dropped, and `SnapshotWork::Begin` makes the next free snapshot thread ask for a new one.
+                // `Save` takes a point-in-time copy of the state for a snapshot. That copy holds memory until it is written, so the
+                // task may run only if a snapshot thread is already waiting to write it. Otherwise:
+                // 1. The task is dropped, and `SnapshotWork::Begin` is queued for the snapshot threads.
+                // 2. The next free snapshot thread asks the shard for a new `Save` task, and waits for the copy.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.reserve_waiting_thread(*group) => {
                     if !self.push_snapshot_work(SnapshotWork::Begin(*group)) {
                         tracing::debug!(%group, "a snapshot request was dropped: the host is stopping");
@@ -124,11 +130,11 @@ impl<M: StateMachine> Inner<M> {
         let stage = &self.apply_stages[shard_id];
         let machine = &self.parts.machine;
         let is_short = if machine.applies_inline() {
-            bytes <= MAX_INLINE_BYTES && entries <= stage.inline_entries.load(Ordering::Relaxed)
+            bytes <= MAX_INLINE_BYTES && entries <= stage.max_inline_entries.load(Ordering::Relaxed)
         } else {
             machine.runs_on_any_thread()
-                && bytes <= MAX_TRY_APPLY_BYTES
-                && entries <= MAX_TRY_APPLY_ENTRIES
+                && bytes <= MAX_INLINE_BYTES_IF_BLOCKING
+                && entries <= MAX_INLINE_ENTRIES_IF_BLOCKING
         };
         if is_short && !has_other_work && stage.queued.load(Ordering::Acquire) == 0 {
             return tasks;
@@ -144,13 +150,13 @@ impl<M: StateMachine> Inner<M> {
         if tasks.is_empty() {
             return;
         }
-        let mut remainder = None;
+        let mut follow_up_task = None;
         self.apply_round(shard_id, |applier| {
             let round = applier.try_run(tasks);
-            remainder = applier.remainder();
+            follow_up_task = applier.follow_up_task();
             round
         });
-        if let Some(task) = remainder {
+        if let Some(task) = follow_up_task {
             let should_wake = true;
             self.apply_stages[shard_id].queue(vec![task], should_wake);
         }
@@ -183,8 +189,8 @@ impl<M: StateMachine> Inner<M> {
         let is_running = match round {
             Some(Ok(round)) => {
                 let end = Instant::now();
-                // Latency tracing: `stamp` records the end of a phase. A proposal's `Apply` phase is its wait for this round, and
-                // its `Store` phase is the round itself.
+                // `stamp` records the end of a phase in a proposal's latency trace. The phase named `Apply` is the wait for this
+                // round, so it ends at `begin`. The phase named `Store` is the round itself.
                 for (client, _) in round
                     .completions
                     .iter()
@@ -198,11 +204,11 @@ impl<M: StateMachine> Inner<M> {
             }
             Some(Err(error)) => {
                 tracing::error!(%error, "the state machine failed: this node stops serving");
-                // The failure is reported like that of the log: `Fenced` means that no further write is possible.
+                // Clients get the same error as after a failure of the log: `Fenced`, which means that the node needs a restart.
                 self.on_fatal_error(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
                 false
             }
-            None => false,
+            None => false, // the stage has already stopped
         };
         if !is_running {
             stage.abandon();

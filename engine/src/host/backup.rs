@@ -32,9 +32,10 @@ impl<M: StateMachine> Host<M> {
 
     /// Creates a group from an exported state, with this node as its only member. Returns when the group is durable.
     ///
-    /// `view` is the source of the exported state: the import calls its `write_to` to fill a snapshot file. `position` is the index
-    /// and term of the last entry that the source group had applied to that state. Other nodes can join afterwards. They receive the
-    /// state from this node, so all replicas are equal.
+    /// Other nodes can join afterwards. They receive the state from this node, so all replicas are equal.
+    ///
+    /// - `view` supplies the exported state: the import calls its `write_to` to fill a snapshot file.
+    /// - `position` is the index and term of the last entry that the original group had applied to that state.
     ///
     /// Dropping the future does not cancel the import. To cancel it, make `view` return an error. `view` is dropped when the group has
     /// started, or when a failed import has been cleaned up. The caller must not run two imports of the same group at once.
@@ -67,7 +68,7 @@ impl<M: StateMachine> Host<M> {
         (index, term): (Index, Term),
         view: Box<dyn SnapshotView>,
     ) -> Result<(), ImportError> {
-        // The upper limit leaves the log enough indexes to grow.
+        // An index in the upper half of `u64` is refused, so that the log has enough indexes left to grow.
         if index == Index::ZERO || term == Term::ZERO || index.0 >= u64::MAX / 2 {
             return Err(ImportError::NoPosition);
         }
@@ -83,7 +84,7 @@ impl<M: StateMachine> Host<M> {
         // The import runs in its own task, so that the caller cannot cancel it. Otherwise:
         // 1. The caller drops the future while the file is written.
         // 2. The group is not started, and the file is not deleted.
-        // 3. The next import of this group starts from that old state.
+        // 3. A later import of this group finds that leftover file, and could start from it instead of from its own state.
         let importing = tokio::spawn(Arc::clone(&self.inner).save_and_start(group, snapshot, view));
         importing.await.map_err(|_| BootstrapError::Stopped)?
     }
@@ -100,26 +101,29 @@ impl<M: StateMachine> Inner<M> {
         let index = snapshot.index;
         let store = Arc::clone(&self.parts.snapshots);
         let (to_save, writer_store) = (snapshot.clone(), Arc::clone(&store));
-        let saved = tokio::task::spawn_blocking(move || {
+        let saving = tokio::task::spawn_blocking(move || {
             let mut view = TrackedView {
                 view,
                 is_written: false,
             };
-            (writer_store.save(group, &to_save, &mut view), view)
+            let saved = writer_store.save(group, &to_save, &mut view);
+            (saved, view)
         });
-        let (saved, view) = saved.await.map_err(|_| BootstrapError::Stopped)?;
+        let (saved, view) = saving.await.map_err(|_| BootstrapError::Stopped)?;
         saved?;
         if !view.is_written {
-            // The store has skipped the write, because a file with this index exists. That file may hold another state.
+            // The store has skipped the write, because an earlier import has left a file with this index. That file may hold a
+            // different state, so the import fails. `what` describes the file.
             let what = "an earlier import has left it, and the next start of this node deletes it";
             return Err(SnapshotError::Damaged { group, index, what }.into());
         }
-        // The group's shard (its event loop) starts it from the file.
+        // The group's shard (the event loop that will run it) starts the group from the file.
         let response = self.call_shard(group, |reply| ShardInput::Import(group, snapshot, reply));
         // A missing response means that the host is stopping. The file stays, because the group may have started from it. If the
         // group has not started, the node deletes the file when it restarts.
         let started = response.await.ok_or(BootstrapError::Stopped)?;
-        // The file is deleted only if the group is certainly absent, because an existing group may have started from it.
+        // A failed import deletes its file. The exception is a group that exists on this node by now, because that group may have
+        // started from the file.
         if started.is_err() && self.is_absent(group).await {
             let removed = tokio::task::spawn_blocking(move || store.remove(group, index));
             if !matches!(removed.await, Ok(Ok(()))) {
@@ -131,11 +135,12 @@ impl<M: StateMachine> Inner<M> {
 
     /// Returns true only if the group is certainly not on this node.
     async fn is_absent(&self, group: GroupId) -> bool {
-        // The query can miss a group that moves between shards, so its result is trusted only if no group has moved meanwhile.
-        let move_count = self.shard_map.move_count();
+        // A group can move from one shard of this node to another. The query can miss it during such a move, so an empty result is
+        // trusted only if no group has moved meanwhile.
+        let moves_before = self.shard_map.move_count();
         let response = self.call_shard(group, |reply| ShardInput::Status(vec![group], reply));
         let is_gone = response.await.is_some_and(|status| status.is_empty());
-        is_gone && move_count == self.shard_map.move_count()
+        is_gone && moves_before == self.shard_map.move_count()
     }
 }
 

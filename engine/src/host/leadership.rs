@@ -3,6 +3,9 @@
 //!
 //! A group may have a *preferred leader*. That node normally *requests* the leadership: it asks the current leader for a transfer.
 //! A node that hands over its leaderships must therefore also stop these requests.
+//!
+//! A hand-over starts the transfers, and then *polls* the groups' status until they are done. A leader aborts a transfer after an
+//! election timeout, so the hand-over starts the unfinished transfers again at regular intervals. Each interval is an *attempt*.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,12 +21,31 @@ use crate::types::{GroupId, NodeId};
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The ticks within which a live peer responds to a heartbeat.
 const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
-/// The polls in one attempt. Each attempt starts the transfers again, because a leader aborts a transfer after an election timeout.
+/// The number of polls after which the unfinished transfers are started again.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
 /// The reason for keeping a leadership when no voter is reachable. It may be temporary, because a single dropped message makes a
 /// follower look unreachable.
 const NO_REACHABLE_VOTER: &str = "no other voter with data can be reached";
+
+/// The progress of a hand-over for one group that this node still leads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transfer {
+    /// The group has a target, which has not taken over yet.
+    Pending,
+    /// The group has no target, for this reason.
+    Impossible(&'static str),
+}
+
+impl Transfer {
+    /// Returns the reason to report if the hand-over ends in this state.
+    fn reason_for_keeping(self) -> &'static str {
+        match self {
+            Self::Pending => "no follower took over in time",
+            Self::Impossible(reason) => reason,
+        }
+    }
+}
 
 /// The outcome of handing over all leaderships of a node.
 #[derive(Debug, Default)]
@@ -81,76 +103,77 @@ impl<M: StateMachine> Host<M> {
         let mut attempt = 0;
         // The number of groups that this node has stopped leading.
         let mut moved = 0;
-        // The groups that this node still leads. The value is the reason why no transfer is possible, or `None` during a transfer.
-        let mut kept = BTreeMap::new();
+        // The groups that this node led at the last poll.
+        let mut still_led: BTreeMap<GroupId, Transfer> = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
         let mut polls_in_attempt = 0;
-        // The groups to poll. An empty list makes `status` scan all groups. Only the first and the final polls do that, because
-        // scanning ten thousand groups 50 times a second is too expensive.
-        let mut still_led = Vec::new();
-        let mut has_waited = false;
-        let transfers = async {
+        // An empty list makes `status` scan all groups. Only the first and the final polls do that, because scanning ten thousand
+        // groups 50 times a second is too expensive.
+        let mut groups_to_poll = Vec::new();
+        let mut has_waited_for_heartbeats = false;
+        let unreachable = Transfer::Impossible(NO_REACHABLE_VOTER);
+        let hand_over = async {
             loop {
-                let is_full_scan = still_led.is_empty();
-                let groups = self.status(&still_led).await;
+                let is_full_scan = groups_to_poll.is_empty();
+                let groups = self.status(&groups_to_poll).await;
                 let led_groups = groups
                     .iter()
                     .filter(|status| status.role == RoleName::Leader);
                 let led_groups: Vec<&GroupStatus> = led_groups.collect();
-                still_led = led_groups.iter().map(|status| status.group).collect();
+                groups_to_poll = led_groups.iter().map(|status| status.group).collect();
                 moved = initially_led_count
                     .get_or_insert(led_groups.len())
                     .saturating_sub(led_groups.len());
-                let previously_kept = std::mem::take(&mut kept);
+                let previous_poll = std::mem::take(&mut still_led);
                 for status in led_groups {
                     let target = transfer_target(status, &is_eligible, attempt);
-                    let was_unreachable =
-                        previously_kept.get(&status.group) == Some(&Some(NO_REACHABLE_VOTER));
+                    let was_unreachable = previous_poll.get(&status.group) == Some(&unreachable);
                     // A transfer is started at the beginning of each attempt, and as soon as a voter becomes reachable.
                     if let Ok(target) = &target
                         && (polls_in_attempt == 0 || was_unreachable)
                     {
                         self.transfer_leadership(status.group, *target);
                     }
-                    kept.insert(status.group, target.err());
+                    let transfer = target.err().map_or(Transfer::Pending, Transfer::Impossible);
+                    still_led.insert(status.group, transfer);
                 }
-                // If every remaining group has a reason to stay, no transfer is in progress. Before returning:
-                // 1. Confirm that with a full scan.
-                // 2. If voters are unreachable, wait once for their heartbeat responses, and scan again.
-                if kept.values().all(Option::is_some) {
-                    let has_unreachable_voters = kept
-                        .values()
-                        .any(|reason| *reason == Some(NO_REACHABLE_VOTER));
-                    if is_full_scan && (has_waited || !has_unreachable_voters) {
-                        return; // no remaining group has a transfer target
+                // The hand-over can end when no transfer is pending. Before it returns:
+                // 1. A full scan must confirm that, because this node may have begun to lead a group that is not polled.
+                // 2. If voters are unreachable, it waits once for their heartbeat responses, and scans again.
+                if still_led.values().all(|state| *state != Transfer::Pending) {
+                    let has_unreachable_voters =
+                        still_led.values().any(|state| *state == unreachable);
+                    if is_full_scan && (has_waited_for_heartbeats || !has_unreachable_voters) {
+                        return;
                     }
                     if is_full_scan {
-                        has_waited = true;
+                        has_waited_for_heartbeats = true;
                         tokio::time::sleep(self.inner.config.tick * HEARTBEAT_RESPONSE_TICKS).await;
                     }
-                    (still_led, polls_in_attempt) = (Vec::new(), 0); // the next poll is a full scan
+                    (groups_to_poll, polls_in_attempt) = (Vec::new(), 0); // the next poll is a full scan
                     continue;
                 }
                 polls_in_attempt = (polls_in_attempt + 1) % POLLS_PER_ATTEMPT;
-                attempt += usize::from(polls_in_attempt == 0);
+                if polls_in_attempt == 0 {
+                    attempt += 1;
+                }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let in_time = tokio::time::timeout(timeout, transfers).await.is_ok();
+        let in_time = tokio::time::timeout(timeout, hand_over).await.is_ok();
         if initially_led_count != Some(0) {
             tracing::info!(
                 moved,
-                kept = kept.len(),
+                kept = still_led.len(),
                 in_time,
                 "handed over what this node led"
             );
         }
-        let timeout_reason = "no follower took over in time";
-        let kept = kept.into_iter();
         HandedOver {
             moved,
-            kept: kept
-                .map(|(group, reason)| (group, reason.unwrap_or(timeout_reason)))
+            kept: still_led
+                .into_iter()
+                .map(|(group, transfer)| (group, transfer.reason_for_keeping()))
                 .collect(),
         }
     }

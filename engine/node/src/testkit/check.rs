@@ -55,34 +55,39 @@ pub fn check_state_machine<M, V, C>(
 {
     assert!(!commands.is_empty(), "there has to be a command");
     let entries = entries(commands);
-    let dir = || tempfile::tempdir().expect("there is a directory for tests");
+    let new_dir = || tempfile::tempdir().expect("there is a directory for tests");
     let check = Check { open, inspect };
 
-    let (single_group_dir, two_groups_dir) = (dir(), dir());
+    let (single_group_dir, two_groups_dir) = (new_dir(), new_dir());
     let machine = (check.open)(single_group_dir.path());
-    let empty = (check.inspect)(&machine, GROUP);
+    let empty_state = (check.inspect)(&machine, GROUP);
     assert_eq!(
         applied(&machine, GROUP),
         Index::ZERO,
-        "an unknown group has applied something"
+        "the applied index of an unknown group is not zero"
     );
-    // Record the expected results. The last argument of `apply` is the batch size.
-    let outputs = apply(&machine, GROUP, &entries, 1);
-    let state = (check.inspect)(&machine, GROUP);
+    let expected = check.record_expected(&machine, GROUP, &entries);
     // Outputs and states may contain the group id, so the expected values for `OTHER` come from a separate run.
-    let other_group_dir = dir();
+    let other_group_dir = new_dir();
     let other_machine = (check.open)(other_group_dir.path());
-    let other_outputs = apply(&other_machine, OTHER, &entries, 1);
-    let other_state = (check.inspect)(&other_machine, OTHER);
-    let expected = [(&outputs, &state), (&other_outputs, &other_state)];
-    check.batches(two_groups_dir.path(), &entries, expected);
-    check.snapshots(&dir, &entries, (&outputs, &state));
-    check.restarts(single_group_dir.path(), machine, &entries, &state);
+    let other_expected = check.record_expected(&other_machine, OTHER, &entries);
+
+    check.batches(two_groups_dir.path(), &entries, &expected, &other_expected);
+    check.snapshots(&new_dir, &entries, &expected);
+    check.restarts(single_group_dir.path(), machine, &entries, &expected.state);
     check.removal(
         two_groups_dir.path(),
         &entries,
-        [&empty, &state, &other_state],
+        [&empty_state, &expected.state, &other_expected.state],
     );
+}
+
+/// The results of one group when its entries are applied one at a time. All other runs must match them.
+struct Expected<Output, V> {
+    /// The output of each entry.
+    outputs: Vec<Output>,
+    /// The state after the last entry.
+    state: V,
 }
 
 /// The caller's `open` and `inspect` functions.
@@ -99,37 +104,53 @@ where
     O: Fn(&Path) -> M,
     I: Fn(&M, GroupId) -> V,
 {
+    /// Applies the entries to a group one at a time, and returns the results.
+    fn record_expected(
+        &self,
+        machine: &M,
+        group: GroupId,
+        entries: &[Entry],
+    ) -> Expected<M::Output, V> {
+        let outputs = apply_in_batches_of(1, machine, group, entries);
+        let state = (self.inspect)(machine, group);
+        Expected { outputs, state }
+    }
+
     /// Checks that outputs and states depend neither on batch sizes, nor on interleaved entries of other groups.
-    fn batches(&self, dir: &Path, entries: &[Entry], expected: [(&Vec<M::Output>, &V); 2]) {
-        let [(outputs, state), (other_outputs, other_state)] = expected;
+    fn batches(
+        &self,
+        dir: &Path,
+        entries: &[Entry],
+        expected: &Expected<M::Output, V>,
+        other_expected: &Expected<M::Output, V>,
+    ) {
         let machine = (self.open)(dir);
         let interleaved = entries
             .iter()
             .flat_map(|entry| [(GROUP, entry.clone()), (OTHER, entry.clone())]);
         let interleaved: Vec<(GroupId, Entry)> = interleaved.collect();
-        let (mut group_outputs, mut other_group_outputs) = (Vec::new(), Vec::new());
+        let (mut outputs, mut other_outputs) = (Vec::new(), Vec::new());
         // With an odd batch size, the batches start with each group in turn.
-        for part in interleaved.chunks(3) {
-            let results = machine.apply(part).expect("it applies");
-            for ((group, _), output) in part.iter().zip(results) {
-                let output = output.expect("it applies");
-                let results = if *group == GROUP {
-                    &mut group_outputs
+        for batch in interleaved.chunks(3) {
+            let results = machine.apply(batch).expect("`apply` succeeds");
+            for ((group, _), result) in batch.iter().zip(results) {
+                let output = result.expect("each entry has an output");
+                if *group == GROUP {
+                    outputs.push(output);
                 } else {
-                    &mut other_group_outputs
-                };
-                results.push(output);
+                    other_outputs.push(output);
+                }
             }
         }
         assert_eq!(
-            &group_outputs, outputs,
+            outputs, expected.outputs,
             "another order of batches, other outputs"
         );
         assert_eq!(
-            &other_group_outputs, other_outputs,
-            "groups share something: other outputs"
+            other_outputs, other_expected.outputs,
+            "the outputs of a group depend on the entries of another group"
         );
-        for (group, state) in [(GROUP, state), (OTHER, other_state)] {
+        for (group, state) in [(GROUP, &expected.state), (OTHER, &other_expected.state)] {
             assert_eq!(
                 &(self.inspect)(&machine, group),
                 state,
@@ -142,45 +163,47 @@ where
     /// the original.
     fn snapshots(
         &self,
-        dir: &impl Fn() -> tempfile::TempDir,
+        new_dir: &impl Fn() -> tempfile::TempDir,
         entries: &[Entry],
-        (outputs, state): (&Vec<M::Output>, &V),
+        expected: &Expected<M::Output, V>,
     ) {
         // `split` is the number of entries that the snapshot covers.
         for split in [1, entries.len().div_ceil(2), entries.len()] {
-            let (from, to) = (dir(), dir());
-            let machine = (self.open)(from.path());
-            apply(&machine, GROUP, &entries[..split], split);
-            let state_at_snapshot = (self.inspect)(&machine, GROUP);
-            let view = machine.snapshot(GROUP).expect("it gives a snapshot");
-            apply(&machine, GROUP, &entries[split..], 2); // these entries must not change `view`
+            let (covered, later) = entries.split_at(split);
+            let (source_dir, target_dir) = (new_dir(), new_dir());
+            let source = (self.open)(source_dir.path());
+            apply_in_batches_of(split, &source, GROUP, covered);
+            let state_at_snapshot = (self.inspect)(&source, GROUP);
+            let view = source.snapshot(GROUP).expect("`snapshot` succeeds");
+            apply_in_batches_of(2, &source, GROUP, later); // these entries must not change `view`
             let mut snapshot = InMemorySnapshot::of(view);
 
-            let fresh = (self.open)(to.path());
-            apply(&fresh, GROUP, &entries[..split.div_ceil(2)], 1); // `restore` must replace this state
-            let index = entries[split - 1].index;
-            let restored = fresh.restore(GROUP, index, TERM, &mut snapshot);
-            restored.expect("it takes its own snapshot");
+            // The target first gets an older state, which `restore` must replace.
+            let target = (self.open)(target_dir.path());
+            apply_in_batches_of(1, &target, GROUP, &covered[..split.div_ceil(2)]);
+            let index = covered[split - 1].index;
+            let restored = target.restore(GROUP, index, TERM, &mut snapshot);
+            restored.expect("`restore` accepts a snapshot of the same state machine");
             assert_eq!(
-                applied(&fresh, GROUP),
+                applied(&target, GROUP),
                 index,
-                "what is applied after a snapshot was taken over"
+                "the applied index after `restore` is not the snapshot's index"
             );
             assert_eq!(
-                (self.inspect)(&fresh, GROUP),
+                (self.inspect)(&target, GROUP),
                 state_at_snapshot,
                 "a snapshot has another state than that of its moment"
             );
-            let later_outputs = apply(&fresh, GROUP, &entries[split..], 2);
+            let later_outputs = apply_in_batches_of(2, &target, GROUP, later);
             assert_eq!(
                 later_outputs,
-                outputs[split..],
-                "other outputs after a snapshot"
+                expected.outputs[split..],
+                "the outputs of the entries after a restored snapshot differ"
             );
             assert_eq!(
-                &(self.inspect)(&fresh, GROUP),
-                state,
-                "another state after a snapshot"
+                (self.inspect)(&target, GROUP),
+                expected.state,
+                "the final state after a restored snapshot differs"
             );
         }
     }
@@ -196,19 +219,13 @@ where
             surviving_index <= last,
             "after a restart more is applied than before"
         );
-        let lost_entries = entries.iter().filter(|entry| entry.index > surviving_index);
-        apply(
-            &machine,
-            GROUP,
-            &lost_entries.cloned().collect::<Vec<_>>(),
-            2,
-        );
+        apply_after(surviving_index, &machine, GROUP, entries);
         assert_eq!(
             &(self.inspect)(&machine, GROUP),
             state,
             "another state after a restart"
         );
-        machine.flush().expect("it flushes");
+        machine.flush().expect("`flush` succeeds");
         let keeps_state = machine.keeps_state(); // whether it promises that flushed state survives a restart
         drop(machine);
         if keeps_state {
@@ -226,45 +243,39 @@ where
         }
     }
 
-    /// Checks that removing a group deletes all of its state, and affects no other group.
+    /// Checks that removing a group deletes all of its state, and affects no other group. `state` and `other_state` are the expected
+    /// states of `GROUP` and `OTHER` after all `entries`.
     fn removal(&self, dir: &Path, entries: &[Entry], [empty, state, other_state]: [&V; 3]) {
         let machine = (self.open)(dir);
-        // `batches` has used this directory without flushing. Apply whatever did not survive.
+        // `batches` has applied all entries of both groups in `dir`, but has not flushed them. Apply those that were lost.
         for group in [GROUP, OTHER] {
-            let surviving_index = applied(&machine, group);
-            let lost_entries = entries.iter().filter(|entry| entry.index > surviving_index);
-            apply(
-                &machine,
-                group,
-                &lost_entries.cloned().collect::<Vec<_>>(),
-                2,
-            );
+            apply_after(applied(&machine, group), &machine, group, entries);
         }
-        machine.flush().expect("it flushes");
-        machine.remove(GROUP).expect("it removes a group");
+        machine.flush().expect("`flush` succeeds");
+        machine.remove(GROUP).expect("`remove` succeeds");
         assert_eq!(
             applied(&machine, GROUP),
             Index::ZERO,
-            "a group that was removed has applied something"
+            "the applied index of a removed group is not zero"
         );
         assert_eq!(
             &(self.inspect)(&machine, GROUP),
             empty,
-            "a group that was removed has left something"
+            "the state of a removed group is not empty"
         );
         assert_eq!(
             &(self.inspect)(&machine, OTHER),
             other_state,
-            "another group has lost something"
+            "the removal of a group has changed another group"
         );
-        apply(&machine, GROUP, entries, 1);
+        apply_in_batches_of(1, &machine, GROUP, entries);
         assert_eq!(
             &(self.inspect)(&machine, GROUP),
             state,
-            "a group that comes back has another state"
+            "a group that was removed and created again has a different state"
         );
-        machine.flush().expect("it flushes");
-        machine.remove(GROUP).expect("it removes a group");
+        machine.flush().expect("`flush` succeeds");
+        machine.remove(GROUP).expect("`remove` succeeds");
         drop(machine);
         let machine = (self.open)(dir);
         assert_eq!(
@@ -296,55 +307,71 @@ fn entries<C: AsRef<[u8]>>(commands: &[C]) -> Vec<Entry> {
 /// Returns the group's applied index.
 fn applied<M: StateMachine>(machine: &M, group: GroupId) -> Index {
     let applied = machine.applied(group);
-    applied.expect("it knows what it has applied")
+    applied.expect("`applied` succeeds")
 }
 
-/// Applies entries in batches of size `batch_size`, checks the applied index after each batch, and returns the outputs.
-fn apply<M: StateMachine>(
+/// Applies the entries after `surviving_index` again, as the engine does after a restart.
+fn apply_after<M: StateMachine>(
+    surviving_index: Index,
     machine: &M,
     group: GroupId,
     entries: &[Entry],
+) {
+    let lost_entries = entries.iter().filter(|entry| entry.index > surviving_index);
+    let lost_entries: Vec<Entry> = lost_entries.cloned().collect();
+    apply_in_batches_of(2, machine, group, &lost_entries);
+}
+
+/// Applies entries in batches, checks the applied index after each batch, and returns the outputs.
+fn apply_in_batches_of<M: StateMachine>(
     batch_size: usize,
+    machine: &M,
+    group: GroupId,
+    entries: &[Entry],
 ) -> Vec<M::Output> {
     let mut outputs = Vec::new();
-    for part in entries.chunks(batch_size.max(1)) {
-        let part: Vec<_> = part.iter().map(|entry| (group, entry.clone())).collect();
-        let results = machine.apply(&part).expect("it applies");
-        assert_eq!(results.len(), part.len(), "one output for each entry");
-        let last = part.last().expect("a part has something").1.index;
+    for batch in entries.chunks(batch_size.max(1)) {
+        let batch: Vec<_> = batch.iter().map(|entry| (group, entry.clone())).collect();
+        let results = machine.apply(&batch).expect("`apply` succeeds");
+        assert_eq!(results.len(), batch.len(), "one output for each entry");
+        let (_, last_entry) = batch.last().expect("a batch is not empty");
         assert_eq!(
             applied(machine, group),
-            last,
+            last_entry.index,
             "what is applied after a batch"
         );
         outputs.extend(
             results
                 .into_iter()
-                .map(|output| output.expect("it applies")),
+                .map(|result| result.expect("each entry has an output")),
         );
     }
     outputs
 }
 
-/// A snapshot in memory, from which a machine restores. Its parts are the main state, and then any files that accompany it.
+/// A snapshot in memory, from which a machine restores. A snapshot has a main part, and then any number of named files.
 struct InMemorySnapshot {
     /// The name and content of each file that has not been read yet.
-    parts: std::vec::IntoIter<(String, Vec<u8>)>,
-    /// The part that is being read.
+    unread_files: std::vec::IntoIter<(String, Vec<u8>)>,
+    /// The main part or the file that is being read.
     current_part: io::Cursor<Vec<u8>>,
 }
 
-/// Collects a snapshot as named parts. The first part is the main state, and has an empty name.
+/// Collects the bytes that a snapshot view writes.
 #[derive(Default)]
-struct SnapshotParts(Vec<(String, Vec<u8>)>);
+struct SnapshotWriter {
+    /// The bytes that were written before the first file began.
+    main_part: Vec<u8>,
+    /// The name and content of each file.
+    files: Vec<(String, Vec<u8>)>,
+}
 
-impl Write for SnapshotParts {
+impl Write for SnapshotWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.0.is_empty() {
-            self.0.push((String::new(), Vec::new()));
+        match self.files.last_mut() {
+            Some((_, content)) => content.write(bytes),
+            None => self.main_part.write(bytes),
         }
-        let part = self.0.last_mut().expect("pushed");
-        part.1.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -352,25 +379,20 @@ impl Write for SnapshotParts {
     }
 }
 
-impl SnapshotOut for SnapshotParts {
+impl SnapshotOut for SnapshotWriter {
     fn begin_file(&mut self, name: &str) -> io::Result<()> {
-        if self.0.is_empty() {
-            self.0.push((String::new(), Vec::new()));
-        }
-        self.0.push((name.to_owned(), Vec::new()));
+        self.files.push((name.to_owned(), Vec::new()));
         Ok(())
     }
 }
 
 impl InMemorySnapshot {
     fn of(mut view: Box<dyn SnapshotView>) -> Self {
-        let mut written = SnapshotParts::default();
-        view.write_to(&mut written).expect("it writes its snapshot");
-        let mut parts = written.0.into_iter();
-        let state = parts.next().unwrap_or_default().1;
+        let mut writer = SnapshotWriter::default();
+        view.write_to(&mut writer).expect("`write_to` succeeds");
         Self {
-            parts,
-            current_part: io::Cursor::new(state),
+            unread_files: writer.files.into_iter(),
+            current_part: io::Cursor::new(writer.main_part),
         }
     }
 }
@@ -383,7 +405,7 @@ impl Read for InMemorySnapshot {
 
 impl SnapshotIn for InMemorySnapshot {
     fn next_file(&mut self) -> io::Result<Option<String>> {
-        let next = self.parts.next();
+        let next = self.unread_files.next();
         Ok(next.map(|(name, bytes)| {
             self.current_part = io::Cursor::new(bytes);
             name

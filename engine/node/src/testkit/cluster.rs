@@ -33,14 +33,14 @@ const INCARNATION: u64 = 1;
 const TICK: Duration = Duration::from_millis(100);
 /// The number of turns of each node in a tick.
 const TURNS: u32 = 4;
-/// Ticks between two calls of [`StateMachine::on_time`].
+/// Ticks between two calls of [`StateMachine::on_time`], in which a leader's state machine may propose commands of its own.
 const ON_TIME_TICKS: u32 = 5;
 /// Ticks before the first fault, for the first elections.
 const WARM_UP_TICKS: u32 = 40;
 /// Ticks in which all replicas must catch up after the last fault.
 const RECOVERY_TICKS: u32 = 3_000;
 
-/// A client's request: the group and the command. The engine returns it with the result, so that the two can be compared.
+/// A client's request: the group and the command. The engine returns it with the result, which is then checked against the command.
 type ClientRequest = (GroupId, Bytes);
 
 /// A running node, and the queued tasks of its background workers. The simulation runs those tasks at random times.
@@ -73,6 +73,15 @@ impl<M, V> Subject<'_, M, V> {
     }
 }
 
+/// A split of the network into two sides, between which all messages are lost.
+#[derive(Default)]
+struct Partition {
+    /// The nodes on one side. All other nodes are on the other side.
+    side: BTreeSet<NodeId>,
+    /// The tick from which messages pass again.
+    heal_tick: u32,
+}
+
 /// The simulated nodes, their disks and the network between them.
 pub(super) struct Cluster<'a, M: StateMachine, V> {
     subject: Subject<'a, M, V>,
@@ -81,11 +90,11 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     /// The generator for faults and commands. It is separate from `rng`, so that a seed gives the same faults and commands even if
     /// the state machine's own threads make the rest of the run nondeterministic.
     fault_rng: SmallRng,
-    /// The generator for delays and losses.
+    /// The generator for everything else, such as delays, message losses and the scheduling of tasks.
     rng: SmallRng,
     tick: u32,
     /// The tick at which workload and faults end.
-    end: u32,
+    end_tick: u32,
     nodes: Vec<NodeId>,
     groups: Vec<GroupId>,
     /// The two simulated disks of each node: one for the log, and one for snapshots.
@@ -95,8 +104,8 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     start_ticks: BTreeMap<NodeId, u32>,
     /// Messages in flight, and the ticks at which they arrive.
     network: Vec<(u32, Envelope)>,
-    /// The nodes on one side of the latest partition, and the tick at which that partition heals.
-    partition: (BTreeSet<NodeId>, u32),
+    /// The latest partition, which may have healed.
+    partition: Partition,
 }
 
 impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Cluster<'a, M, V> {
@@ -109,12 +118,12 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             oracle: Oracle::new(subject.open_in("reference"), subject.inspect, &groups),
             rng: SmallRng::from_rng(&mut fault_rng),
             tick: 0,
-            end: settings.ticks,
+            end_tick: settings.ticks,
             disks: nodes.iter().map(new_disks).collect(),
             running: BTreeMap::new(),
             start_ticks: nodes.iter().map(|&node| (node, 0)).collect(),
             network: Vec::new(),
-            partition: (BTreeSet::new(), 0),
+            partition: Partition::default(),
             subject,
             report,
             fault_rng,
@@ -128,7 +137,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         if self.nodes.is_empty() || self.groups.is_empty() {
             return Err((Rule::Settings, "the cluster is empty".to_owned()));
         }
-        while self.tick < self.end {
+        while self.tick < self.end_tick {
             if self.has_faults() {
                 self.inject_fault();
             }
@@ -145,14 +154,14 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn crash_all_and_check_recovery(&mut self) -> Result<(), Violation> {
         let committed = self.oracle.committed();
         // Heal the partition, and restart each node at once.
-        self.partition.1 = self.tick;
+        self.partition.heal_tick = self.tick;
         for node in self.nodes.clone() {
             self.crash(node, self.tick);
         }
         loop {
             self.run_tick()?;
             let progress = self.oracle.check_progress(&committed);
-            if progress.is_ok() || self.tick - self.end > RECOVERY_TICKS {
+            if progress.is_ok() || self.tick - self.end_tick > RECOVERY_TICKS {
                 return progress;
             }
         }
@@ -160,7 +169,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
 
     /// Whether faults are injected in the current tick.
     fn has_faults(&self) -> bool {
-        (WARM_UP_TICKS..self.end).contains(&self.tick)
+        (WARM_UP_TICKS..self.end_tick).contains(&self.tick)
     }
 
     fn trace(&mut self, node: NodeId, what: impl Display) {
@@ -178,13 +187,16 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     fn random_replica(&mut self) -> Replica {
         let node = self.nodes.choose(&mut self.fault_rng).expect("not empty");
         let group = self.groups.choose(&mut self.fault_rng).expect("not empty");
-        Replica(*node, *group)
+        Replica {
+            node: *node,
+            group: *group,
+        }
     }
 
     /// Submits up to two client commands, and periodically the commands of [`StateMachine::on_time`].
     fn propose(&mut self) {
         for _ in 0..self.fault_rng.random_range(0..=2) {
-            let Replica(node, group) = self.random_replica();
+            let Replica { node, group } = self.random_replica();
             let command = (self.subject.workload)(group, self.fault_rng.random());
             self.push(node, proposal((group, command)));
         }
@@ -192,10 +204,11 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             return;
         }
         for running in self.running.values_mut() {
-            let (process, led) = (&mut running.process, running.leading.iter());
-            let led = led.map(|(&group, since)| (group, TICK * (self.tick - since)));
-            // The first `machine` is the recorder, and the second is the user's state machine.
-            let commands = process.machine.machine.on_time(&led.collect());
+            let (process, leading) = (&mut running.process, running.leading.iter());
+            // `on_time` gets each group that the node leads, with the time for which it has led that group.
+            let led_for = leading.map(|(&group, since)| (group, TICK * (self.tick - since)));
+            let recorder = &process.machine;
+            let commands = recorder.machine.on_time(&led_for.collect());
             process.inbox.extend(commands.into_iter().map(proposal));
         }
     }
@@ -203,18 +216,21 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     /// Injects at most one random fault. In each tick, a crash, a partition and a leadership transfer have a chance of 1 % each,
     /// and a requested snapshot has 2 %. A crash or a partition lasts for less than 80 ticks.
     fn inject_fault(&mut self) {
-        let Replica(node, group) = self.random_replica();
+        let Replica { node, group } = self.random_replica();
         let until = self.tick + self.fault_rng.random_range(1..80);
         match self.fault_rng.random_range(0..100) {
             0 => self.crash(node, until),
-            1 if self.partition.1 <= self.tick => {
+            1 if self.partition.heal_tick <= self.tick => {
                 let count = self
                     .fault_rng
                     .random_range(1..=(self.nodes.len() / 2).max(1));
                 let side = self.nodes.choose_multiple(&mut self.fault_rng, count);
-                self.partition = (side.copied().collect(), until);
+                self.partition = Partition {
+                    side: side.copied().collect(),
+                    heal_tick: until,
+                };
                 self.report.partitions += 1;
-                for node in self.partition.0.clone() {
+                for node in self.partition.side.clone() {
                     self.trace(node, format!("is cut off until tick {until}"));
                 }
             }
@@ -235,8 +251,9 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         let [log, snapshots] = &self.disks[&node];
         // The power fails after up to two more disk operations. `turn_writer` tries one last log write, and the node is then dropped.
         log.fail_from(log.operations() + self.rng.random_range(0..3));
-        drop((running.process.turn_writer(), running));
-        // `crash` takes a seed, which decides what survives of the unsynced data.
+        drop(running.process.turn_writer());
+        drop(running);
+        // `SimDisk::crash` takes a seed, which decides what survives of the unsynced data.
         log.crash(self.rng.random());
         snapshots.crash(self.rng.random());
         self.network.retain(|(_, envelope)| envelope.from != node);
@@ -288,7 +305,10 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             self.push(node, ShardInput::Tick);
         }
         for _ in 0..TURNS {
-            let arrived: Vec<_> = self.network.extract_if(.., |sent| sent.0 <= tick).collect();
+            let arrived: Vec<_> = self
+                .network
+                .extract_if(.., |(arrival_tick, _)| *arrival_tick <= tick)
+                .collect();
             for (_, envelope) in arrived {
                 self.deliver(envelope);
             }
@@ -306,22 +326,26 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     /// Delivers a message, unless a partition or a random loss drops it. A snapshot's file travels with its message.
     fn deliver(&mut self, envelope: Envelope) {
         let (group, from, to) = (envelope.group, envelope.from, envelope.to);
-        let (side, heal_tick) = &self.partition;
+        let Partition { side, heal_tick } = &self.partition;
         let is_cut = self.tick < *heal_tick && side.contains(&from) != side.contains(&to);
         let is_dropped = is_cut || (self.has_faults() && self.rng.random_bool(0.02));
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             let index = snapshot.index;
             let endpoints = self.running.get(&from).zip(self.running.get(&to));
             let outcome = match endpoints.filter(|_| !is_dropped) {
-                Some((from, to)) => from.process.send_snapshot(&to.process, group, snapshot),
+                Some((sender, receiver)) => {
+                    sender
+                        .process
+                        .send_snapshot(&receiver.process, group, snapshot)
+                }
                 None => SnapshotSending::Aborted,
             };
             if outcome == SnapshotSending::Completed {
                 self.push(to, ShardInput::SnapshotReceived(envelope));
             }
             // Tell the sender how its transfer has ended.
-            let sent = Travelling { group, to, index };
-            self.push(from, ShardInput::SnapshotSending(sent, outcome));
+            let transfer = Travelling { group, to, index };
+            self.push(from, ShardInput::SnapshotSending(transfer, outcome));
         } else if !is_dropped {
             self.push(to, ShardInput::Messages(vec![envelope]));
         }
@@ -347,7 +371,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             (running.process.turn_writer()).map_err(to_violation(Rule::Replication, node))?;
         }
         if self.rng.random_bool(0.4) {
-            self.apply(node, running)?;
+            self.run_apply_tasks(node, running)?;
         }
         if self.rng.random_bool(0.1) {
             for task in std::mem::take(&mut running.snapshot_tasks) {
@@ -370,7 +394,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             }
             GroupEvent::LeaderUpdated { group, .. } => drop(running.leading.remove(&group)),
             GroupEvent::Halted { group, ref error } => {
-                return Err(Replica(node, group).violation(Rule::NoFailure, error));
+                return Err(Replica { node, group }.violation(Rule::NoFailure, error));
             }
             GroupEvent::Snapshot {
                 group,
@@ -390,21 +414,25 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 
     /// Runs the queued apply tasks, and checks that each client gets the output of its own command.
-    fn apply(&mut self, node: NodeId, running: &mut RunningNode<M>) -> Result<(), Violation> {
+    fn run_apply_tasks(
+        &mut self,
+        node: NodeId,
+        running: &mut RunningNode<M>,
+    ) -> Result<(), Violation> {
         let (process, tasks) = (&mut running.process, &mut running.apply_tasks);
         let round = process.applier.run(std::mem::take(tasks));
         let round = round.map_err(to_violation(Rule::NoFailure, node))?;
         self.oracle.check_calls(node, &process.machine)?;
-        // The recorder returns the applied entry itself as the output.
+        // The recorder replaces each output by the applied entry, which shows the command to which a result belongs.
         for ((group, command), result) in round.completions {
             let Ok(entry) = result else { continue };
             if entry.payload != command {
                 let what = format!("the client of {command:?} gets the output of {entry:?}");
-                return Err(Replica(node, group).violation(Rule::Replication, what));
+                return Err(Replica { node, group }.violation(Rule::Replication, what));
             }
             self.report.acknowledged += 1;
         }
-        // Report the new applied indexes, and the groups whose state machine has failed.
+        // Report the new applied indexes (`marks`), and the groups whose state machine has failed.
         process.inbox.push(ShardInput::Applied(round.marks));
         process.inbox.push(ShardInput::Halted(round.halted));
         running.snapshot_tasks.extend(round.snapshots);
@@ -428,7 +456,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
             self.report.snapshots += 1;
         } else if is_save {
             let what = format!("`SnapshotView::write_to` fails: {done:?}");
-            return Err(Replica(node, group).violation(Rule::NoFailure, what));
+            return Err(Replica { node, group }.violation(Rule::NoFailure, what));
         }
         self.report.installs += u64::from(matches!(done, SnapshotDone::Restored { .. }));
         process.inbox.push(ShardInput::SnapshotDone(group, done));
@@ -436,7 +464,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
     }
 }
 
-/// Returns the input that proposes a command. The request also serves as the client's handle.
+/// Returns the input that proposes a command. Its last field is the request itself, which the engine returns with the result.
 fn proposal((group, command): ClientRequest) -> ShardInput<ClientRequest, ()> {
     ShardInput::Propose(group, command.clone(), (group, command))
 }

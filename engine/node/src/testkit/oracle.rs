@@ -15,12 +15,16 @@ use super::simulation::{Rule, Violation};
 
 /// A replica of a group on a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Replica(pub NodeId, pub GroupId);
+pub(super) struct Replica {
+    pub node: NodeId,
+    pub group: GroupId,
+}
 
 impl Replica {
     /// Returns a violation of `rule` by this replica.
     pub fn violation(self, rule: Rule, what: impl Display) -> Violation {
-        (rule, format!("node {}, group {}: {what}", self.0, self.1))
+        let Self { node, group } = self;
+        (rule, format!("node {node}, group {group}: {what}"))
     }
 }
 
@@ -38,7 +42,7 @@ pub(super) struct Oracle<'a, M: StateMachine, V> {
     /// Returns a group's state as a value that can be compared.
     inspect: &'a dyn Fn(&M, GroupId) -> V,
     /// The index of each group's last committed entry.
-    last: BTreeMap<GroupId, Index>,
+    last_committed: BTreeMap<GroupId, Index>,
     /// Each committed entry, with the reference's output.
     entries: BTreeMap<(GroupId, Index), (Entry, M::Output)>,
     /// The reference's state after each entry.
@@ -50,8 +54,10 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
     pub fn new(reference: M, inspect: &'a dyn Fn(&M, GroupId) -> V, groups: &[GroupId]) -> Self {
         let starts = groups.iter().map(|&group| (group, Index::ZERO));
         Self {
-            last: starts.clone().collect(),
-            states: starts.map(|at| (at, inspect(&reference, at.0))).collect(),
+            last_committed: starts.clone().collect(),
+            states: starts
+                .map(|(group, index)| ((group, index), inspect(&reference, group)))
+                .collect(),
             entries: BTreeMap::new(),
             positions: BTreeMap::new(),
             reference,
@@ -61,7 +67,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
 
     /// Returns the index of each group's last committed entry.
     pub fn committed(&self) -> BTreeMap<GroupId, Index> {
-        self.last.clone()
+        self.last_committed.clone()
     }
 
     /// Checks that each replica has applied all committed entries, and that its group has made progress since `committed_before`,
@@ -71,7 +77,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         committed_before: &BTreeMap<GroupId, Index>,
     ) -> Result<(), Violation> {
         for (replica, Position { applied, .. }) in &self.positions {
-            let min_applied = self.last[&replica.1].max(committed_before[&replica.1].next());
+            let group = replica.group;
+            let min_applied = self.last_committed[&group].max(committed_before[&group].next());
             if *applied < min_applied {
                 let what = format!("the replica stays at entry {applied} of {min_applied}");
                 return Err(replica.violation(Rule::Replication, what));
@@ -80,12 +87,12 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Checks a machine that was just opened at a node's start. It must not be ahead of the entries that it was given. If its state
-    /// is persistent (`keeps_state`), it must also still have all flushed entries.
+    /// Checks a machine that was just opened at a node's start. Its applied index must not be higher than before the restart. If its
+    /// state is persistent (`keeps_state`), that index must also cover all flushed entries.
     pub fn check_opened(&mut self, node: NodeId, machine: &M) -> Result<(), Violation> {
         for group in self.committed().into_keys() {
-            let replica = Replica(node, group);
-            let surviving_index = applied(replica, machine)?;
+            let replica = Replica { node, group };
+            let surviving_index = query_applied(replica, machine)?;
             let Position { applied, flushed } = self.positions.entry(replica).or_default();
             if surviving_index > *applied {
                 let what =
@@ -98,25 +105,25 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
                 return Err(replica.violation(Rule::Durability, what));
             }
             *applied = surviving_index;
-            self.check_state(replica, machine, (Rule::Applied, "a start"))?;
+            self.check_state(replica, machine, Rule::Applied, "a start")?;
         }
         Ok(())
     }
 
     /// Checks the calls that were recorded since the last check, and the resulting states.
     pub fn check_calls(&mut self, node: NodeId, recorder: &Recorder<M>) -> Result<(), Violation> {
-        // For each changed replica: the rule that a wrong state would violate, and the call that changed it last.
+        // For each changed replica: the rule that a wrong state would violate, and the name of the call that changed it last.
         let mut changed = BTreeMap::new();
         for call in recorder.take_calls() {
             match call {
                 Call::Apply(group, entry, output) => {
-                    let replica = Replica(node, group);
-                    let output = output.map_err(|error| failed(replica, &entry, error))?;
+                    let replica = Replica { node, group };
+                    let output = output.map_err(|error| apply_failure(replica, &entry, error))?;
                     self.check_entry(replica, &entry, &output)?;
                     changed.insert(replica, (Rule::Determinism, "`apply`"));
                 }
                 Call::Restore(group, index, result) => {
-                    let replica = Replica(node, group);
+                    let replica = Replica { node, group };
                     result.map_err(|error| {
                         replica.violation(Rule::Snapshot, format!("`restore` at {index}: {error}"))
                     })?;
@@ -125,14 +132,18 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
                     changed.insert(replica, (Rule::Snapshot, "`restore`"));
                 }
                 Call::Flush => {
-                    for (_, position) in self.positions.iter_mut().filter(|(r, _)| r.0 == node) {
-                        position.flushed = position.applied;
+                    for (replica, position) in &mut self.positions {
+                        if replica.node == node {
+                            position.flushed = position.applied;
+                        }
                     }
                 }
             }
         }
-        let check = |(replica, cause)| self.check_state(replica, &recorder.machine, cause);
-        changed.into_iter().try_for_each(check)
+        for (replica, (rule, cause)) in changed {
+            self.check_state(replica, &recorder.machine, rule, cause)?;
+        }
+        Ok(())
     }
 
     /// Checks that a replica has applied the next committed entry, with the same output as the reference.
@@ -142,14 +153,14 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         entry: &Entry,
         output: &M::Output,
     ) -> Result<(), Violation> {
-        let (group, index) = (replica.1, entry.index);
+        let (group, index) = (replica.group, entry.index);
         let position = self.positions.entry(replica).or_default();
         let previous = std::mem::replace(&mut position.applied, index);
         if index != previous.next() {
             let what = format!("entry {index} is applied after entry {previous}");
             return Err(replica.violation(Rule::Replication, what));
         }
-        if index > self.last[&group] {
+        if index > self.last_committed[&group] {
             self.commit(replica, entry)?;
         }
         let (committed, expected) = &self.entries[&(group, index)];
@@ -170,15 +181,15 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
 
     /// Records an entry as committed, and applies it to the reference machine. `replica` was the first to apply it.
     fn commit(&mut self, replica: Replica, entry: &Entry) -> Result<(), Violation> {
-        let (group, index) = (replica.1, entry.index);
+        let (group, index) = (replica.group, entry.index);
         let outputs = self.reference.apply(&[(group, entry.clone())]);
-        let mut outputs = outputs.map_err(|error| failed(replica, entry, error))?;
+        let mut outputs = outputs.map_err(|error| apply_failure(replica, entry, error))?;
         let output = outputs.pop().expect("one output for each entry");
-        let output = output.map_err(|error| failed(replica, entry, error))?;
+        let output = output.map_err(|error| apply_failure(replica, entry, error))?;
         self.entries.insert((group, index), (entry.clone(), output));
         let state = (self.inspect)(&self.reference, group);
         self.states.insert((group, index), state);
-        self.last.insert(group, index);
+        self.last_committed.insert(group, index);
         Ok(())
     }
 
@@ -188,16 +199,17 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         &self,
         replica: Replica,
         machine: &M,
-        (rule, cause): (Rule, &str),
+        rule: Rule,
+        cause: &str,
     ) -> Result<(), Violation> {
         let index = self.positions[&replica].applied;
-        let state = (self.inspect)(machine, replica.1);
-        let claimed = applied(replica, machine)?;
-        if claimed != index {
-            let what = format!("`applied` is {claimed} after {cause} up to entry {index}");
+        let state = (self.inspect)(machine, replica.group);
+        let reported_index = query_applied(replica, machine)?;
+        if reported_index != index {
+            let what = format!("`applied` is {reported_index} after {cause} up to entry {index}");
             return Err(replica.violation(Rule::Applied, what));
         }
-        let expected = &self.states[&(replica.1, index)];
+        let expected = &self.states[&(replica.group, index)];
         if state != *expected {
             let difference = format_difference(&state, expected);
             let what = format!("the state at entry {index} differs after {cause}{difference}");
@@ -208,13 +220,13 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
 }
 
 /// Asks the machine for the replica's applied index.
-fn applied(replica: Replica, machine: &impl StateMachine) -> Result<Index, Violation> {
-    let applied = machine.applied(replica.1);
+fn query_applied(replica: Replica, machine: &impl StateMachine) -> Result<Index, Violation> {
+    let applied = machine.applied(replica.group);
     applied.map_err(|error| replica.violation(Rule::NoFailure, format!("`applied`: {error}")))
 }
 
 /// Returns the violation for an entry that a machine has failed to apply.
-fn failed(replica: Replica, entry: &Entry, error: impl Display) -> Violation {
+fn apply_failure(replica: Replica, entry: &Entry, error: impl Display) -> Violation {
     let what = format!("entry {}, {:?}: {error}", entry.index, entry.payload);
     replica.violation(Rule::NoFailure, what)
 }
