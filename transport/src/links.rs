@@ -3,10 +3,10 @@
 //! Of two nodes, only the one with the lower id dials. Each link has one *dial task*. If the peer has the higher id, the task dials
 //! the peer. Otherwise it sends an *introduction* with this node's address, and the peer dials back ([`mod@crate::introduce`]).
 //!
-//! The task runs while there is an address to try. A *named* address is one that the membership of one of this node's groups lists.
-//! An *introduced* address comes from an introduction, and is dropped after one failure.
+//! The task runs while the link has an address to try. A link has two kinds of address:
 //!
-//! The *observer* is the engine's callback for received messages and for connection events.
+//! - A *named* address comes from the membership of one of this node's groups. [`Links::name`] sets these addresses.
+//! - An *introduced* address comes from the peer's introduction, and is dropped after one failure.
 //!
 //! A peer that has left all groups is not dialled again. An existing connection stays until it ends, because the peer may still
 //! have to learn that it was removed.
@@ -41,13 +41,14 @@ pub struct Links {
     /// The links by peer id. The lock is held while a link gets an address or a connection, so that the link is not removed meanwhile.
     known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
-    /// Dial tasks wait until [`Self::start`] sets this. Otherwise:
+    /// Set by [`Self::start`], once the *observer* (the engine's callback for messages and connection events) is in place. Dial
+    /// tasks wait for it, to prevent this sequence:
     ///
     /// 1. A restarting node registers its peers while it loads its groups.
     /// 2. A connection comes up before the observer is set.
     /// 3. The engine misses that event, and regards the peer as down for as long as the connection lasts.
     started: SetOnce<()>,
-    /// The background tasks. This is `None` after the shutdown, when no task is started.
+    /// The background tasks. `None` after the shutdown, so that no further task starts.
     tasks: Mutex<Option<JoinSet<()>>>,
 }
 
@@ -111,7 +112,7 @@ impl Links {
     /// Replaces the named addresses of the peer `node` with `addresses`, and starts its dial task if necessary.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
-            self.change(self.known.lock(), node, |link| link.name(addresses));
+            self.update_addresses(self.known.lock(), node, |link| link.name(addresses));
         }
     }
 
@@ -120,7 +121,7 @@ impl Links {
         if let Some(link) = self.known.lock().get(&node) {
             link.forget();
         }
-        self.remove_idle(node);
+        self.remove_if_idle(node);
     }
 
     /// Records the address from a peer's introduction.
@@ -135,20 +136,20 @@ impl Links {
         if is_new && introduced.count() >= self.common.config.introduced_peers {
             return Err(Error::Refused("too many peers introduce themselves"));
         }
-        self.change(links, node, |link| link.introduce(address));
+        self.update_addresses(links, node, |link| link.introduce(address));
         Ok(())
     }
 
-    /// Applies `change` to the link of `node`, and creates that link if necessary. `change` updates the link's addresses, and
-    /// returns `Seek::Begin` if the dial task must be started.
-    fn change(
+    /// Calls `update` on the link of `node`, which is created if necessary. Starts the link's dial task if `update` returns
+    /// `Seek::Begin`.
+    fn update_addresses(
         self: &Arc<Self>,
         mut links: MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>>,
         node: NodeId,
-        change: impl FnOnce(&Link) -> Seek,
+        update: impl FnOnce(&Link) -> Seek,
     ) {
         let link = self.get_or_create(&mut links, node);
-        if change(&link) == Seek::Begin {
+        if update(&link) == Seek::Begin {
             drop(links);
             self.spawn(Arc::clone(self).run_dial_task(link));
         }
@@ -172,7 +173,7 @@ impl Links {
         } else {
             introduce_forever(&link).await;
         }
-        self.remove_idle(link.node);
+        self.remove_if_idle(link.node);
     }
 
     /// Searches for the current addresses of the cluster's other nodes after a start, and announces this node's address to them.
@@ -212,38 +213,40 @@ impl Links {
             .collect()
     }
 
-    /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned
-    /// it. `connection` holds the stream, and the peer's data from the handshake.
+    /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned it.
     ///
     /// # Errors
-    /// The peer is unknown, and the limit for connected peers without a known address is reached.
+    /// The peer has no link yet, and the number of links without an address has reached `Config::unnamed_peers`.
     pub async fn serve(
         &self,
         node: NodeId,
         reached: Reached,
         connection: (Stream, Peer),
     ) -> Result<(), Error> {
+        let (stream, peer) = connection;
         let (link, generation) = {
             let mut links = self.known.lock();
-            let unnamed = links.values().filter(|link| link.lacks_address());
-            if !links.contains_key(&node) && unnamed.count() >= self.common.config.unnamed_peers {
+            let without_address = links.values().filter(|link| link.lacks_address());
+            if !links.contains_key(&node)
+                && without_address.count() >= self.common.config.unnamed_peers
+            {
                 return Err(Error::Refused(
                     "too many peers are connected that no group names",
                 ));
             }
             let link = self.get_or_create(&mut links, node);
             // The generation is a number that distinguishes this connection from the link's earlier and later ones.
-            let generation = link.connect(reached, connection.1.clone());
+            let generation = link.connect(reached, peer.clone());
             (link, generation)
         };
-        connection::run(&link, generation, connection).await;
-        self.remove_idle(node);
+        connection::run(&link, generation, (stream, peer)).await;
+        self.remove_if_idle(node);
         Ok(())
     }
 
     /// Removes a link and its metrics if it has no address, no connection and no dial task. An attacker could otherwise fill the
     /// memory by inventing node ids.
-    fn remove_idle(&self, node: NodeId) {
+    fn remove_if_idle(&self, node: NodeId) {
         let mut links = self.known.lock();
         if links.get(&node).is_some_and(|link| link.is_idle()) {
             links.remove(&node);
@@ -267,19 +270,19 @@ async fn dial_forever(link: &Link) {
     let mut backoff = common.config.backoff();
     while let Some(address) = link.next_address() {
         match handshake::connect_for_messages(common, link.node, &address).await {
-            Ok(connection) => {
+            Ok((stream, peer)) => {
                 backoff.reset();
-                let peer = connection.1.clone();
-                // The address book holds the addresses that registered nodes have last announced, and a dial tries those before
-                // `address`. If the book has a different address, the link therefore uses that one (`Told`) for this connection.
-                let preferred_address = common
+                // The dial may have succeeded at another address than `address`. If the peer is registered in the cluster, a dial
+                // first tries the addresses in the address book, which then remembers the one that responded.
+                let other_address = common
                     .admission
                     .book
                     .best(link.node)
                     .filter(|best| *best != address);
-                let reached = preferred_address.map_or(Reached::Dialled(address), Reached::Told);
-                let generation = link.connect(reached, peer);
-                connection::run(link, generation, connection).await;
+                // Both variants set the connection's address. Only `Dialled` also records that the link's own address works.
+                let reached = other_address.map_or(Reached::Dialled(address), Reached::Told);
+                let generation = link.connect(reached, peer.clone());
+                connection::run(link, generation, (stream, peer)).await;
             }
             Err(error) => link.on_unreachable(&address, &error),
         }

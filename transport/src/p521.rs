@@ -18,13 +18,12 @@ use tokio_rustls::rustls::{Error as TlsError, SignatureAlgorithm, SignatureSchem
 
 /// The TLS signature scheme with which a P-521 key signs a handshake.
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
-/// The P-521 verification algorithms. A TLS 1.3 handshake uses only the first one, but a CA may sign a certificate with any of them.
-/// [`PROVIDER`] selects them by position.
-static ALGORITHMS: [&dyn SignatureVerificationAlgorithm; 3] = [
-    &P521Verifier::Sha512,
-    &P521Verifier::Sha384,
-    &P521Verifier::Sha256,
-];
+
+// The P-521 verification algorithm for each hash function, each as a list of one. A TLS 1.3 handshake uses only SHA-512, but a CA may
+// sign a certificate with any of them.
+static WITH_SHA512: &[&dyn SignatureVerificationAlgorithm] = &[&P521Verifier::Sha512];
+static WITH_SHA384: &[&dyn SignatureVerificationAlgorithm] = &[&P521Verifier::Sha384];
+static WITH_SHA256: &[&dyn SignatureVerificationAlgorithm] = &[&P521Verifier::Sha256];
 
 /// The `ring` provider with P-521 added.
 #[expect(
@@ -38,17 +37,17 @@ pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     // P-521 is added to the SHA-256 and SHA-384 schemes. It is added last, because TLS 1.3 uses only a scheme's first algorithm.
     let mapping = mapping.iter().map(|&(scheme, original)| {
         let added = match scheme {
-            SignatureScheme::ECDSA_NISTP384_SHA384 => &ALGORITHMS[1..2],
-            SignatureScheme::ECDSA_NISTP256_SHA256 => &ALGORITHMS[2..],
+            SignatureScheme::ECDSA_NISTP384_SHA384 => WITH_SHA384,
+            SignatureScheme::ECDSA_NISTP256_SHA256 => WITH_SHA256,
             _ => &[],
         };
         (scheme, &*[original, added].concat().leak())
     });
-    let mapping: Vec<_> = mapping.chain([(SCHEME, &ALGORITHMS[..1])]).collect();
+    let mapping: Vec<_> = mapping.chain([(SCHEME, WITH_SHA512)]).collect();
     // rustls needs `'static` references. The leaks happen once in a process.
     Arc::new(CryptoProvider {
         signature_verification_algorithms: WebPkiSupportedAlgorithms {
-            all: [all, &ALGORITHMS[..]].concat().leak(),
+            all: [all, WITH_SHA512, WITH_SHA384, WITH_SHA256].concat().leak(),
             mapping: mapping.leak(),
         },
         key_provider: Box::leak(Box::new(P521KeyProvider(ring.key_provider))),

@@ -1,16 +1,17 @@
-//! Limits the incoming connections that are still in their handshake. Each one holds a slot, which a [`Place`] represents.
+//! Limits the incoming connections that are still in their handshake. Each such *pending* connection holds one slot, a [`Place`].
 //!
 //! A new connection never waits for a slot. If all slots are taken, the source address with the most connections loses its
-//! oldest one, which is *evicted*. Otherwise:
+//! oldest one, which is *evicted*. Waiting for a slot would allow this attack:
 //!
 //! 1. An attacker opens thousands of connections, and sends nothing.
 //! 2. These connections hold all slots until they time out.
 //! 3. A restarted peer waits behind them, and its Raft groups lack a member.
 //!
 //! A real peer completes its handshake within a few round trips. To evict it, an attacker must open as many connections in that
-//! time as there are slots, either from the peer's own address or from that many different addresses. To defeat an attack from
-//! many addresses, a few connections from each *known* address are protected: they are evicted last. An address is known if a peer
-//! has authenticated from it before.
+//! time as there are slots, either from the peer's own address or from that many different addresses.
+//!
+//! An address is *known* if a peer has authenticated from it before. A known address with only a few pending connections is
+//! *protected*: its connections are evicted last. That rule defeats the attack from many addresses.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,14 +33,21 @@ pub struct Pending {
 #[derive(Default)]
 struct State {
     /// The sequence number of the next connection. The oldest connection has the lowest number.
-    next: u64,
-    /// The total number of connections in `waiting`.
+    next_number: u64,
+    /// The total number of connections in `by_address`.
     count: usize,
-    /// The pending connections of each source address, oldest first. Each has its sequence number and a sender. Dropping the sender
-    /// evicts the connection.
-    waiting: BTreeMap<IpAddr, VecDeque<(u64, oneshot::Sender<()>)>>,
-    /// The known addresses among those in `waiting`.
+    /// The pending connections of each source address, oldest first.
+    by_address: BTreeMap<IpAddr, VecDeque<Connection>>,
+    /// The known addresses among those in `by_address`.
     known: BTreeSet<IpAddr>,
+}
+
+/// The table's record of a pending connection.
+struct Connection {
+    /// The connection's sequence number.
+    number: u64,
+    /// Dropping this sender completes [`Place::lost`].
+    _evict_on_drop: oneshot::Sender<()>,
 }
 
 /// The slot of one pending connection. Dropping it frees the slot.
@@ -62,7 +70,7 @@ impl Pending {
     /// Returns a slot for a connection from this address. If the table is full, this evicts a connection. All IPv6 addresses of one
     /// /64 network count as one address ([`holder`]).
     pub fn admit(self: &Arc<Self>, from: IpAddr) -> Place {
-        self.enter(self.state.lock(), holder(from))
+        self.insert(self.state.lock(), holder(from))
     }
 
     /// Like [`Self::admit`], for a known address. That address is counted separately from its IPv6 network, because an attacker may
@@ -70,19 +78,22 @@ impl Pending {
     pub fn admit_known(self: &Arc<Self>, from: IpAddr) -> Place {
         let mut state = self.state.lock();
         state.known.insert(from.to_canonical());
-        self.enter(state, from.to_canonical())
+        self.insert(state, from.to_canonical())
     }
 
-    fn enter(self: &Arc<Self>, mut state: MutexGuard<'_, State>, address: IpAddr) -> Place {
+    fn insert(self: &Arc<Self>, mut state: MutexGuard<'_, State>, address: IpAddr) -> Place {
         let (evict_on_drop, evicted) = oneshot::channel();
-        let number = state.next;
-        state.next += 1;
+        let number = state.next_number;
+        state.next_number += 1;
         state.count += 1;
         state
-            .waiting
+            .by_address
             .entry(address)
             .or_default()
-            .push_back((number, evict_on_drop));
+            .push_back(Connection {
+                number,
+                _evict_on_drop: evict_on_drop,
+            });
         if state.count > self.capacity {
             state.evict();
         }
@@ -99,28 +110,30 @@ impl Pending {
 impl State {
     /// Evicts the oldest connection of the address that has the most. Protected addresses are chosen last.
     fn evict(&mut self) {
-        let waiting = self.waiting.iter();
-        let oldest = waiting.filter_map(|(&address, waiting)| {
-            let &(oldest, _) = waiting.front()?;
-            let is_protected = self.known.contains(&address) && waiting.len() <= PROTECTED_SLOTS;
-            // The greatest tuple is evicted: unprotected first, then the most connections, then the oldest connection.
-            Some((!is_protected, waiting.len(), Reverse(oldest), address))
-        });
-        if let Some((_, _, Reverse(oldest), address)) = oldest.max() {
+        let candidates = self
+            .by_address
+            .iter()
+            .filter_map(|(&address, connections)| {
+                let (oldest, count) = (connections.front()?.number, connections.len());
+                let is_protected = self.known.contains(&address) && count <= PROTECTED_SLOTS;
+                // The greatest tuple is evicted: unprotected first, then the most connections, then the oldest connection.
+                Some((!is_protected, count, Reverse(oldest), address))
+            });
+        if let Some((_, _, Reverse(oldest), address)) = candidates.max() {
             self.remove(address, oldest);
         }
     }
 
     fn remove(&mut self, address: IpAddr, number: u64) {
-        let Some(waiting) = self.waiting.get_mut(&address) else {
+        let Some(connections) = self.by_address.get_mut(&address) else {
             return;
         };
-        if let Some(at) = waiting.iter().position(|(other, _)| *other == number) {
-            waiting.remove(at);
+        if let Some(at) = connections.iter().position(|other| other.number == number) {
+            connections.remove(at);
             self.count -= 1;
         }
-        if waiting.is_empty() {
-            self.waiting.remove(&address);
+        if connections.is_empty() {
+            self.by_address.remove(&address);
             self.known.remove(&address);
         }
     }
@@ -139,7 +152,8 @@ impl Drop for Place {
     }
 }
 
-/// Returns the address under which a connection is counted. For IPv6 it is the /64 network, which usually has a single owner.
+/// Returns the address under which a connection is counted: the IPv4 address itself, or the /64 network of an IPv6 address. All
+/// addresses of such a network usually have the same holder.
 pub fn holder(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {
@@ -213,6 +227,6 @@ mod tests {
         let places: Vec<Place> = (0..9).map(|_| pending.admit(from("10.0.0.1"))).collect();
         drop(places);
         let state = pending.state.lock();
-        assert!(state.count == 0 && state.waiting.is_empty());
+        assert!(state.count == 0 && state.by_address.is_empty());
     }
 }

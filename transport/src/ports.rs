@@ -6,8 +6,8 @@
 //! A group's membership stores addresses without a scheme, so a node does not know the scheme of a peer. It tries TLS first if it
 //! has a TLS listener itself, and plaintext first otherwise. If that fails, it tries the other scheme, and remembers what worked.
 //!
-//! A node with certificates dials without TLS only if it has a plaintext listener. Such a node accepts plaintext anyway, so an
-//! attacker gains nothing by making TLS fail.
+//! Plaintext is one of these two attempts only if the node has a plaintext listener itself. Such a node accepts plaintext anyway, so
+//! an attacker gains nothing by making TLS fail. A node without certificates always dials in plaintext.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -46,8 +46,8 @@ impl PeerPorts {
 
     /// Whether `peer` may be dialled without TLS. That requires a plaintext listener on this node.
     ///
-    /// If the node also has a TLS listener, a plaintext listener on a local address (loopback or a Unix socket) counts only for
-    /// peers with a local address.
+    /// One further rule applies to a node that also has a TLS listener. If all its plaintext listeners are local (on loopback or a
+    /// Unix socket), it dials only local peers without TLS.
     fn may_dial_plain(&self, peer: &PeerAddress) -> bool {
         let mut plain = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
         plain.any(|(own, _)| !self.has_tls() || !is_local(&own.host) || is_local(&peer.host))
@@ -55,11 +55,11 @@ impl PeerPorts {
 
     /// Extends a peer's addresses with their aliases.
     pub(crate) fn with_aliases(&self, mut addresses: Vec<PeerAddress>) -> Vec<PeerAddress> {
-        let known = self
+        let peer_aliases = self
             .aliases
             .iter()
             .find(|all| all.iter().any(|one| addresses.contains(one)));
-        for alias in known.into_iter().flatten() {
+        for alias in peer_aliases.into_iter().flatten() {
             if !addresses.contains(alias) {
                 addresses.push(alias.clone());
             }
@@ -72,9 +72,9 @@ impl PeerPorts {
 #[derive(Default)]
 pub(crate) struct Dialler {
     pub ports: PeerPorts,
-    /// Whether the last connection to a peer had TLS. An entry is written only when the first scheme has failed and the other one
-    /// has worked. The key `None` stands for all peers whose id is not known before dialling.
-    had_tls: Mutex<BTreeMap<Option<NodeId>, bool>>,
+    /// For each peer, whether the next dial tries TLS first. An entry is written when a dial succeeds only at its second attempt.
+    /// The key `None` stands for all peers whose id is not known before dialling.
+    tls_first_by_peer: Mutex<BTreeMap<Option<NodeId>, bool>>,
 }
 
 impl Dialler {
@@ -105,23 +105,23 @@ impl Dialler {
                 Credentials::None
             }
         };
-        let has_tls = self
-            .had_tls
+        let tls_first = self
+            .tls_first_by_peer
             .lock()
             .get(&peer)
             .copied()
             .unwrap_or(self.ports.has_tls());
-        match connect(credentials_for(has_tls)).await {
+        match connect(credentials_for(tls_first)).await {
             // A listener of the other scheme accepts the connection and then closes it, so retry after such an I/O error.
             Err(Error::Io(error)) if error.kind() != ErrorKind::ConnectionRefused => {}
             result => return result,
         }
-        let connected = connect(credentials_for(!has_tls)).await?;
-        let mut known = self.had_tls.lock();
-        if known.len() >= MAX_PEERS {
-            known.clear();
+        let connected = connect(credentials_for(!tls_first)).await?;
+        let mut remembered = self.tls_first_by_peer.lock();
+        if remembered.len() >= MAX_PEERS {
+            remembered.clear();
         }
-        known.insert(peer, !has_tls);
+        remembered.insert(peer, !tls_first);
         Ok(connected)
     }
 }

@@ -5,7 +5,7 @@
 //! data     appends, snapshots for witnesses, forwarded proposals    fills the rest of a frame
 //! ```
 //! The writer takes about one *frame* (a batch of messages) from the queue at a time. The control lane keeps its order, and
-//! overtakes the data lane, so a slow link delays a heartbeat by at most one frame. With a single lane:
+//! overtakes the data lane, so a slow link delays a heartbeat by at most one frame. A single lane would allow this sequence:
 //!
 //! 1. Eight groups catch up, and 64 MiB of appends are queued.
 //! 2. A link of 100 Mbit/s needs 5 s for them.
@@ -47,8 +47,9 @@ pub struct Queue {
     /// The small messages of the data lane. The rest of that lane is in `backlogs`.
     data: Fifo,
     backlogs: Backlogs,
-    /// The groups whose wake-up call was accepted beyond the control lane's limit. The set is cleared when a message fits again.
-    wake_up_groups: BTreeSet<GroupId>,
+    /// The groups whose wake-up call was accepted although the control lane was full. The set is cleared when that lane has room
+    /// for a message again.
+    woken_while_full: BTreeSet<GroupId>,
 }
 
 /// The message's lane is full.
@@ -62,42 +63,54 @@ struct Fifo {
     items: VecDeque<Item>,
     bytes: usize,
     /// The number of items that have been popped so far.
-    taken: u64,
+    popped: u64,
 }
 
 /// The backlog of each group that has one: its first large message and all its later data messages.
 #[derive(Debug, Default)]
 struct Backlogs {
     by_group: BTreeMap<GroupId, Fifo>,
-    /// The round-robin order of the groups, each with its `start_at`. A backlog may start only when that many small messages have
-    /// been taken from [`Queue::data`], because the group's earlier small messages must be sent first.
-    turns: VecDeque<(GroupId, u64)>,
+    /// The round-robin order of the groups.
+    turns: VecDeque<Turn>,
     bytes: usize,
     /// Whether the last frame skipped the backlogs in favour of small appends.
     skipped_last_frame: bool,
 }
 
+/// A backlog's position in the round robin.
+#[derive(Debug, Clone, Copy)]
+struct Turn {
+    group: GroupId,
+    /// The number of small messages that had been pushed to [`Queue::data`] when the backlog began. Some of them may belong to this
+    /// group, so the backlog waits until that many have been popped.
+    small_ahead: u64,
+}
+
 impl Backlogs {
-    fn push(&mut self, item: Item, bytes: usize, start_at: u64) {
+    fn push(&mut self, item: Item, bytes: usize, small_ahead: u64) {
         let backlog = self.by_group.entry(item.group).or_default();
         if backlog.items.is_empty() {
-            self.turns.push_back((item.group, start_at));
+            let group = item.group;
+            self.turns.push_back(Turn { group, small_ahead });
         }
         backlog.push(item, bytes);
         self.bytes += bytes;
     }
 
-    /// Takes the next group's oldest message, unless that backlog may not start yet. `small_taken` is the number of small messages
-    /// that have been taken so far. Returns the message and its size.
-    fn pop(&mut self, small_taken: u64) -> Option<(Item, usize)> {
-        let &(group, start_at) = self.turns.front().filter(|turn| turn.1 <= small_taken)?;
+    /// Takes the next group's oldest message, unless that backlog may not start yet. `small_popped` is the number of small messages
+    /// that have been popped so far. Returns the message and its size.
+    fn pop(&mut self, small_popped: u64) -> Option<(Item, usize)> {
+        let turn = *self
+            .turns
+            .front()
+            .filter(|turn| turn.small_ahead <= small_popped)?;
         self.turns.pop_front();
-        let backlog = self.by_group.get_mut(&group)?;
+        let backlog = self.by_group.get_mut(&turn.group)?;
         let (item, bytes) = backlog.pop()?;
         if backlog.items.is_empty() {
-            self.by_group.remove(&group);
+            self.by_group.remove(&turn.group);
         } else {
-            self.turns.push_back((group, start_at));
+            self.turns.push_back(turn);
         }
         self.bytes -= bytes;
         Some((item, bytes))
@@ -112,10 +125,11 @@ impl Fifo {
 
     fn pop(&mut self) -> Option<(Item, usize)> {
         let item = self.items.pop_front()?;
+        // Load the following messages into the CPU cache.
         prefetch::messages(|distance| Some(&self.items.get(distance)?.message));
         let bytes = weight(&item.message);
         self.bytes -= bytes;
-        self.taken += 1;
+        self.popped += 1;
         Some((item, bytes))
     }
 }
@@ -129,11 +143,11 @@ impl Queue {
         let bytes = weight(&item.message);
         match Lane::of(&item.message) {
             Lane::Control if self.control.bytes + bytes <= config.control_queue_bytes => {
-                self.wake_up_groups.clear();
+                self.woken_while_full.clear();
                 self.control.push(item, bytes);
             }
             Lane::Control
-                if item.message.is_wake_up_call() && self.wake_up_groups.insert(item.group) =>
+                if item.message.is_wake_up_call() && self.woken_while_full.insert(item.group) =>
             {
                 self.control.push(item, bytes);
             }
@@ -149,8 +163,8 @@ impl Queue {
     pub(crate) fn push_data(&mut self, item: Item) {
         let bytes = weight(&item.message);
         if bytes >= LARGE_BYTES || self.backlogs.by_group.contains_key(&item.group) {
-            self.backlogs
-                .push(item, bytes, self.data.taken + self.data.items.len() as u64);
+            let small_pushed = self.data.popped + self.data.items.len() as u64;
+            self.backlogs.push(item, bytes, small_pushed);
         } else {
             self.data.push(item, bytes);
         }
@@ -173,25 +187,27 @@ impl Queue {
             total += bytes;
             taken.push(item);
         }
-        let (small_taken_before, mut fits) = (self.data.taken, true);
-        while fits && let Some((item, bytes)) = self.data.pop() {
+        let small_popped_before = self.data.popped;
+        let mut next_fits = true; // the first small message is taken even if the frame is full
+        while next_fits && let Some((item, bytes)) = self.data.pop() {
             total += bytes;
             taken.push(item);
             let next = self.data.items.front();
-            fits = next.is_some_and(|next| total + weight(&next.message) <= frame_bytes);
+            next_fits = next.is_some_and(|next| total + weight(&next.message) <= frame_bytes);
         }
         // A frame is delivered only when it has arrived completely, so a large message delays the small appends in its frame. While
         // small appends flow, every second frame therefore skips the backlogs.
+        let has_small_data = self.data.popped > small_popped_before;
         let backlogs = &mut self.backlogs;
-        backlogs.skipped_last_frame = backlogs.bytes > 0
-            && self.data.taken > small_taken_before
-            && !backlogs.skipped_last_frame;
-        let mut total = 0;
-        while !backlogs.skipped_last_frame
-            && total < frame_bytes.clamp(1, BACKLOG_FRAME_BYTES)
-            && let Some((item, bytes)) = backlogs.pop(self.data.taken)
+        let skips_backlogs = backlogs.bytes > 0 && has_small_data && !backlogs.skipped_last_frame;
+        backlogs.skipped_last_frame = skips_backlogs;
+        // The backlogs have their own byte limit, in addition to the messages above.
+        let mut backlog_total = 0;
+        while !skips_backlogs
+            && backlog_total < frame_bytes.clamp(1, BACKLOG_FRAME_BYTES)
+            && let Some((item, bytes)) = backlogs.pop(self.data.popped)
         {
-            total += bytes;
+            backlog_total += bytes;
             taken.push(item);
         }
     }

@@ -14,7 +14,10 @@ pub struct Slots {
 }
 
 /// The permit for one connection. Dropping it frees the slot.
-pub struct Slot<'a>(&'a Slots, NodeId);
+pub struct Slot<'a> {
+    slots: &'a Slots,
+    peer: NodeId,
+}
 
 impl Slots {
     pub fn new(total: usize, per_peer: usize) -> Self {
@@ -31,15 +34,15 @@ impl Slots {
         let peer_count = taken.iter().filter(|&&other| other == peer).count();
         (taken.len() < self.total && peer_count < self.per_peer).then(|| {
             taken.push(peer);
-            Slot(self, peer)
+            Slot { slots: self, peer }
         })
     }
 }
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let mut taken = self.0.taken.lock();
-        if let Some(at) = taken.iter().position(|&peer| peer == self.1) {
+        let mut taken = self.slots.taken.lock();
+        if let Some(at) = taken.iter().position(|&peer| peer == self.peer) {
             taken.swap_remove(at);
         }
     }

@@ -39,7 +39,7 @@ pub(crate) const TAG: &[u8] = b"\0standby";
 const LIFETIME: Duration = Duration::from_secs(10);
 /// How long a direct dial runs before the standby connection is tried too.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// Replaces [`HEAD_START`] if the last connection to the peer had to use a standby connection.
+/// Replaces [`HEAD_START`] if the last dial of the peer had to use a standby connection.
 const SHORT_HEAD_START: Duration = Duration::from_millis(50);
 /// The timeout for obtaining a standby connection and completing the handshake on it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -61,44 +61,54 @@ struct Offer {
     /// `None` once a dial has used the connection.
     stream: Option<Stream>,
     /// When the offer arrived.
-    at: Instant,
-    /// Whether the last connection to the peer used a standby connection.
-    is_needed: bool,
+    arrived_at: Instant,
+    /// Whether the last dial of the peer succeeded on a standby connection. The peer's next offer inherits this flag.
+    last_dial_used_standby: bool,
+}
+
+/// The way in which a dial has reached the peer.
+enum Route {
+    Direct,
+    Standby,
 }
 
 impl Standbys {
     /// Stores the connection that a peer has offered, and drops the expired ones.
     pub fn keep(&self, peer: NodeId, stream: Stream) {
         let mut offers = self.offers.lock();
-        let is_needed = offers.remove(&peer).is_some_and(|old| old.is_needed);
-        offers.retain(|_, offer| offer.at.elapsed() < 2 * LIFETIME);
+        let last_dial_used_standby = offers
+            .remove(&peer)
+            .is_some_and(|old| old.last_dial_used_standby);
+        offers.retain(|_, offer| offer.arrived_at.elapsed() < 2 * LIFETIME);
         if offers.len() < MAX_PEERS {
             offers.insert(
                 peer,
                 Offer {
                     stream: Some(stream),
-                    at: Instant::now(),
-                    is_needed,
+                    arrived_at: Instant::now(),
+                    last_dial_used_standby,
                 },
             );
         }
         self.offered.notify_waiters();
     }
 
-    /// Takes the peer's standby connection. If a dial has already taken it, and the peer was last reached that way, waits for the
-    /// peer's next offer.
+    /// Takes the peer's standby connection, or returns `None` if there is none.
+    ///
+    /// A peer offers a new connection as soon as one is used. If an earlier dial has taken the connection, and the last dial succeeded
+    /// on a standby connection, this method therefore waits for that next offer.
     async fn take(&self, peer: NodeId) -> Option<Stream> {
         loop {
             let offered = self.offered.notified();
-            let found = self
+            let (stream, expects_new_offer) = self
                 .offers
                 .lock()
                 .get_mut(&peer)
-                .map(|offer| (offer.stream.take(), offer.is_needed));
-            match found? {
-                (None, true) => offered.await,
-                (stream, _) => return stream,
+                .map(|offer| (offer.stream.take(), offer.last_dial_used_standby))?;
+            if stream.is_some() || !expects_new_offer {
+                return stream;
             }
+            offered.await;
         }
     }
 
@@ -110,32 +120,31 @@ impl Standbys {
         direct: impl Future<Output = Result<T, Error>>,
         initiate: impl FnOnce(Stream) -> F,
     ) -> Result<T, Error> {
-        let was_needed = self
+        let last_dial_used_standby = self
             .offers
             .lock()
             .get(&peer)
-            .is_some_and(|offer| offer.is_needed);
-        // Each attempt returns its connection, and whether that is a standby connection.
+            .is_some_and(|offer| offer.last_dial_used_standby);
         let via_standby = async {
             let initiating = async { initiate(self.take(peer).await.ok_or(Error::Closed)?).await };
             let initiated = timeout(HANDSHAKE_TIMEOUT, initiating)
                 .await
                 .unwrap_or(Err(Error::Silent));
-            initiated.map(|connection| (connection, true))
+            initiated.map(|connection| (connection, Route::Standby))
         };
-        let direct = async { direct.await.map(|connection| (connection, false)) };
-        let head_start = if was_needed {
+        let direct = async { direct.await.map(|connection| (connection, Route::Direct)) };
+        let head_start = if last_dial_used_standby {
             SHORT_HEAD_START
         } else {
             HEAD_START
         };
         // The first success wins. The second attempt starts when the first fails, or after the head start.
         let result = staggered(head_start, direct, via_standby).await;
-        let is_needed = matches!(result, Ok((_, true)));
+        let uses_standby = matches!(result, Ok((_, Route::Standby)));
         if let Some(offer) = self.offers.lock().get_mut(&peer) {
-            offer.is_needed = is_needed;
+            offer.last_dial_used_standby = uses_standby;
         }
-        if is_needed && !was_needed {
+        if uses_standby && !last_dial_used_standby {
             tracing::warn!(%peer, %address, "the peer cannot be dialled, so its own connections are used: check its peer address, certificate and firewall");
         }
         result.map(|(connection, _)| connection)
@@ -146,18 +155,18 @@ impl Standbys {
 /// (`is_named`). Each connection that the peer uses is passed to `accept`, with the peer's hello.
 pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello)) {
     let (common, peer) = (&link.common, link.node);
-    let (mut backoff, mut warned) = (common.config.backoff(), None::<Instant>);
+    let (mut backoff, mut warned_at) = (common.config.backoff(), None::<Instant>);
     let mut may_warn = || {
-        let is_due = warned.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
+        let is_due = warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
         if is_due {
-            warned = Some(Instant::now());
+            warned_at = Some(Instant::now());
         }
         is_due
     };
     while link.is_named() {
         for address in link.addresses() {
             let error = loop {
-                match offer(common, peer, &address).await {
+                match offer_once(common, peer, &address).await {
                     Ok(Some((stream, hello))) => {
                         if may_warn() {
                             tracing::warn!(%peer, "the peer cannot dial this member: check this member's peer address, certificate and firewall");
@@ -181,7 +190,7 @@ pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello
 }
 
 /// Offers one standby connection, and waits for the peer's hello on it. Returns `None` if the peer did not use it in time.
-async fn offer(
+async fn offer_once(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
@@ -198,9 +207,8 @@ async fn offer(
         sleep(LIFETIME).await;
         return Ok(None);
     }
-    let hello = timeout(LIFETIME, handshake::read(&mut stream))
-        .await
-        .ok()
-        .transpose()?;
-    Ok(hello.map(|hello| (stream, hello)))
+    let Ok(hello) = timeout(LIFETIME, handshake::read(&mut stream)).await else {
+        return Ok(None); // the connection has expired unused
+    };
+    Ok(Some((stream, hello?)))
 }

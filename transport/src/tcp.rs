@@ -9,8 +9,11 @@
 //!
 //! Received messages and connection events go to the *observer*, which is the engine's callback.
 //!
-//! A cluster may have a *directory*, which is a replicated registry of its nodes and their addresses, and not a directory on disk.
-//! A registered node is *enrolled*. The *roster* is the list of enrolled nodes.
+//! Further terms in this file:
+//!
+//! - The *directory* is an optional replicated registry of the cluster's nodes and their addresses. It is not a directory on disk.
+//! - A node in that registry is *enrolled*, and the *roster* is the list of enrolled nodes.
+//! - A *twin* is another process that runs under the same node id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -55,7 +58,7 @@ pub struct TcpTransport {
     /// The bound listeners with their credentials. They move to the accepting tasks when the observer is set.
     listeners: Mutex<Vec<(Bound, Credentials)>>,
     /// The address of the first listener.
-    local: SocketAddr,
+    local_addr: SocketAddr,
 }
 
 /// The state that the transport shares with the tasks that serve incoming connections.
@@ -107,10 +110,11 @@ impl TcpTransport {
             config.cluster_id,
             config.node,
         )?;
-        let listeners = listen(&config, &ports, &credentials).await?;
-        let local = listeners[0].0.local_addr()?;
-        let own = config.own_address(local);
-        let mut common = Common::new(config, credentials, own);
+        let listeners = bind_listeners(&config, &ports, &credentials).await?;
+        let (first_listener, _) = &listeners[0];
+        let local_addr = first_listener.local_addr()?;
+        let announced_address = config.own_address(local_addr);
+        let mut common = Common::new(config, credentials, announced_address);
         common.admission.is_isolated = ports.starts_isolated.into();
         common.admission.dialler.ports = ports;
         let common = Arc::new(common);
@@ -125,7 +129,7 @@ impl TcpTransport {
         Ok(Arc::new(Self {
             shared,
             listeners: Mutex::new(listeners),
-            local,
+            local_addr,
         }))
     }
 
@@ -140,18 +144,18 @@ impl TcpTransport {
     }
 
     /// Whether peers have refused this process in the last few seconds. There are two possible reasons:
-    /// - Another process, a *twin*, runs under the same node id.
+    /// - Another process runs under the same node id.
     /// - The peers are enrolled in a directory, and this node is not.
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
-        twin::has_recent_evidence(common)
+        twin::was_detected_recently(common)
             || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
     }
 
     /// Returns the address that the transport listens on.
     pub fn local_addr(&self) -> SocketAddr {
-        self.local
+        self.local_addr
     }
 
     /// Returns the address at which each connected peer serves clients, if the peer has announced one ([`Config::client_address`]).
@@ -213,7 +217,8 @@ impl TcpTransport {
         let common = &self.shared.common;
         let dialling = handshake::connect_to_any(common, address);
         let dialled = tokio::time::timeout(common.config.handshake_timeout, dialling).await;
-        Ok(dialled.unwrap_or(Err(Error::Silent))?.1)
+        let (_stream, node, _peer) = dialled.unwrap_or(Err(Error::Silent))?;
+        Ok(node)
     }
 
     /// Returns the other members of this node's groups, with their addresses.
@@ -273,8 +278,8 @@ impl TcpTransport {
         let common = Arc::clone(&self.shared.common);
         let dialled = tokio::time::timeout(timeout, tunnel::dial(&common, peer, address)).await;
         let connection = dialled.unwrap_or(Err(Error::Silent))?;
-        let (own, stream) = tunnel::stream_pair();
-        let relaying = async move { tunnel::relay(&common, peer, connection, own).await };
+        let (relay_end, stream) = tunnel::stream_pair();
+        let relaying = async move { tunnel::relay(&common, peer, connection, relay_end).await };
         self.shared.links.spawn(relaying);
         Ok(stream)
     }
@@ -309,10 +314,10 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // A group lists a member with this node's id at `address`. This node may take that member's place, for example after the loss
-    // of its disk, only if no other process with the same id still runs at that address.
+    // A node that has lost its disk asks a group to replace the member with its id. `address` is that member's recorded address. The
+    // replacement is allowed only if no twin still runs there.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
-        twin::is_duplicate_ruled_out(
+        twin::is_ruled_out(
             &self.shared.common,
             &self.shared.links,
             address,
@@ -367,7 +372,7 @@ impl Transport for TcpTransport {
             let shared = Arc::clone(&self.shared);
             let working = async move { shared.snapshots.work().await };
             self.shared.links.spawn(working);
-            // The certificate files are reloaded periodically. `dialling` holds separate files for outgoing connections, if any.
+            // Each set of certificate files is reloaded periodically: the main one, and an optional one for dialling.
             if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
                 for files in certificates.current().dialling.iter().chain([certificates]) {
                     self.shared.links.spawn(Arc::clone(files).renew_forever());
@@ -386,15 +391,15 @@ impl Transport for TcpTransport {
 /// Binds the listeners in `ports`, or else the address in `config`. Returns at least one listener, each with its credentials.
 ///
 /// A listener without TLS must have a loopback address, unless `config.is_exposed` permits others.
-async fn listen(
+async fn bind_listeners(
     config: &Config,
     ports: &PeerPorts,
     credentials: &Credentials,
 ) -> Result<Vec<(Bound, Credentials)>, Error> {
     let mut listeners = Vec::new();
-    for (own, has_tls) in &ports.listeners {
-        let address = socket::url(own, *has_tls);
-        let bound = Bound::open(&own.host, own.port).await;
+    for (listen_address, has_tls) in &ports.listeners {
+        let address = socket::url(listen_address, *has_tls);
+        let bound = Bound::open(&listen_address.host, listen_address.port).await;
         let credentials = if *has_tls {
             credentials.clone()
         } else {
@@ -402,6 +407,7 @@ async fn listen(
         };
         match bound {
             Ok(bound) => listeners.push((bound, credentials)),
+            // Only a failure of the first listener is fatal.
             Err(source) if listeners.is_empty() => return Err(Error::Bind { address, source }),
             Err(error) => tracing::warn!(address, %error, "a further peer URL is not served"),
         }
@@ -410,12 +416,8 @@ async fn listen(
         let (host, port) = (config.host.clone(), config.port);
         let bound = TcpListener::bind((host.as_str(), port)).await;
         let address = PeerAddress { host, port }.to_string();
-        listeners.push((
-            bound
-                .map_err(|source| Error::Bind { address, source })?
-                .into(),
-            credentials.clone(),
-        ));
+        let bound = bound.map_err(|source| Error::Bind { address, source })?;
+        listeners.push((bound.into(), credentials.clone()));
     }
     for (listener, credentials) in &listeners {
         let local = listener.local_addr()?;
@@ -428,7 +430,7 @@ async fn listen(
 }
 
 impl Shared {
-    /// Serves an incoming connection from its hello to its end.
+    /// Serves an incoming connection until it ends. `hello` yields the connection together with the dialler's hello.
     ///
     /// The number of concurrent handshakes is limited. `evicted` completes if this handshake must make room for a newer one, and
     /// the handshake is then cancelled.
@@ -438,7 +440,7 @@ impl Shared {
         from: SocketAddr,
         evicted: impl Future<Output = ()>,
     ) {
-        // The handshake detects a twin by comparing the dialler's process id with that of the node's existing link.
+        // The handshake refuses the dialler if a twin of it is already connected. It compares their random process ids for that.
         let connected_process_id = |node| self.links.get(node)?.process();
         let responding = Box::pin(async {
             handshake::respond(hello.await?, &self.common, connected_process_id).await
@@ -458,8 +460,8 @@ impl Shared {
         if matches!(error, Error::Io(_) | Error::Closed) {
             // The other end was a port probe, or a peer that was killed during the handshake.
             tracing::debug!(%from, %error, "a connection has ended early");
-        // `pass` returns `None` while warnings are throttled, and otherwise the number of refusals since the last one.
         } else if let Some(refused) = self.warnings.pass() {
+            // Warnings are throttled. `refused` is the number of refusals since the last warning.
             tracing::warn!(%from, %error, refused, "refused a connection");
         }
         self.common.metrics.refused.inc();
@@ -476,20 +478,21 @@ impl Shared {
             peer,
             purpose,
         } = accepted;
-        let sender = (node, peer.incarnation);
+        // The incarnation is the random id of the dialler's data on disk.
+        let dialler = (node, peer.incarnation);
         match purpose {
-            Purpose::Messages(advertised) => {
-                // The connection is a link. `Reached` is the peer's address, and how it was learned: `Told` if the peer has announced
-                // it. A peer of an earlier release announces none, so `Unknown` holds the connection's source address instead.
+            Purpose::Messages(announced) => {
+                // The link needs an address for the peer. `Told` holds the one that the peer has announced. A peer of an earlier
+                // release announces none, and `Unknown` then holds the connection's source address.
                 let (host, port) = (from.ip().to_canonical().to_string(), from.port());
                 let source = Reached::Unknown(PeerAddress { host, port });
-                let reached = advertised.map_or(source, Reached::Told);
+                let reached = announced.map_or(source, Reached::Told);
                 self.links.serve(node, reached, (stream, peer)).await?;
             }
-            Purpose::Snapshots => self.snapshots.receive(stream, sender).await,
+            Purpose::Snapshots => self.snapshots.receive(stream, dialler).await,
             Purpose::Inquiry => {
                 // `serve` returns the stream if the peer opens a tunnel on it.
-                if let Some(stream) = self.inquiries.serve(&self.common, sender, stream).await? {
+                if let Some(stream) = self.inquiries.serve(&self.common, dialler, stream).await? {
                     self.tunnels
                         .serve(&self.common, (node, from), stream)
                         .await?;
@@ -516,8 +519,8 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
                 continue;
             }
         };
-        // Concurrent handshakes are limited, so each takes a slot. If the slots run out, a handshake is evicted, and its
-        // `slot.lost()` completes. A few handshakes from an address at which a peer has authenticated before are evicted last.
+        // Each handshake takes one of a limited number of slots. If none is free, another handshake is evicted, and its `slot.lost()`
+        // completes. A peer has authenticated from a *known* address before, so a few handshakes from there are evicted last.
         let mut slot = if shared.common.admission.is_known(from.ip()) {
             pending.admit_known(from.ip())
         } else {
@@ -544,22 +547,22 @@ async fn offer_standbys(shared: Arc<Shared>) {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
-        // The links to the members of this node's groups.
-        let named = shared
+        let member_links = shared
             .links
             .named()
             .into_keys()
             .filter(|_| shared.common.admission.has_standbys())
             .filter_map(|peer| shared.links.get(peer));
-        for link in named.filter(|link| peers_with_task.insert(link.node)) {
+        for link in member_links.filter(|link| peers_with_task.insert(link.node)) {
             let (shared, peer) = (Arc::clone(&shared), link.node);
-            // Called when the peer sends a hello on the standby. Its source port is given as 0, and its handshake is never evicted.
+            // `accept` runs when the peer sends a hello on the standby. The stream records no remote port, so `from` has port 0.
             let accept = move |stream: Stream, hello| {
                 let (serving, from) = (Arc::clone(&shared), SocketAddr::new(stream.remote, 0));
                 let hello = std::future::ready(Ok((stream, hello)));
+                let never_evicted = std::future::pending::<()>();
                 shared
                     .links
-                    .spawn(async move { serving.serve(hello, from, std::future::pending()).await });
+                    .spawn(async move { serving.serve(hello, from, never_evicted).await });
             };
             tasks.spawn(async move {
                 standby::offer_forever(link, accept).await;

@@ -6,9 +6,17 @@ use parking_lot::Mutex;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The rate limit of one log message. It holds the time at which the message was last logged, and the number of occurrences since.
+/// The rate limit of one log message.
 #[derive(Debug, Default)]
-pub struct Throttle(Mutex<(Option<Instant>, u64)>);
+pub struct Throttle(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// When the message was last logged.
+    logged_at: Option<Instant>,
+    /// The number of occurrences since then.
+    count: u64,
+}
 
 impl Throttle {
     /// Counts one occurrence. Returns `None` if the message must be suppressed, and otherwise the number of occurrences since it
@@ -18,12 +26,12 @@ impl Throttle {
     }
 
     fn pass_at(&self, now: Instant) -> Option<u64> {
-        let (last, count) = &mut *self.0.lock();
+        let State { logged_at, count } = &mut *self.0.lock();
         *count += 1;
-        if last.is_some_and(|last| now < last + PERIOD) {
+        if logged_at.is_some_and(|at| now < at + PERIOD) {
             return None;
         }
-        *last = Some(now);
+        *logged_at = Some(now);
         Some(std::mem::take(count))
     }
 }

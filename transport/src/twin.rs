@@ -1,8 +1,8 @@
 //! Detects a *twin*: another process that runs under this node's id.
 //!
-//! A node that has lost its disk may ask a group to replace the member that has its id. That member must not be alive. A peer
-//! accepts only the first process that connects with an id, and refuses a second one as a *duplicate*. That rule alone does not
-//! protect a live member:
+//! A node that has lost its disk may ask a group to replace the member that has its id. The replacement is safe only if that member's
+//! process no longer runs. A peer accepts only the first process that connects with an id, and refuses a second one with
+//! `Error::Duplicate`. That rule alone does not protect a live member:
 //!
 //! 1. A second process starts with the member's id and an empty disk.
 //! 2. The leader restarts, and the second process connects first.
@@ -15,6 +15,9 @@
 //!   would otherwise connect first after the member's next restart, and lock the member out.
 //! - It reaches neither. The member may only be restarting, so the replacement proceeds only if this process has never detected a
 //!   twin, or if the operator has explicitly requested the join.
+//!
+//! A process *detects* a twin in two ways: its own dial reaches the twin, or a peer refuses it with `Error::Duplicate`. A detection and
+//! a dial's result each stay valid for a few seconds, their *validity period*. No replacement proceeds while a detection is valid.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,48 +35,57 @@ use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
 
-/// The *lifetime* is the time for which the detection of a twin, or the result of a dial, stays valid. This is its length as a
-/// multiple of the maximum delay between two connection attempts.
-const LIFETIME_BACKOFFS: u32 = 2;
-/// How long a process yields, as a multiple of the lifetime. It exceeds one lifetime, so that the next dial can extend it.
-const YIELD_LIFETIMES: u32 = 3;
+/// The validity period, as a multiple of the maximum delay between two connection attempts.
+const VALIDITY_BACKOFFS: u32 = 2;
+/// How long a process yields, in validity periods. The next dial follows after about one period, in time to extend the yielding.
+const YIELD_PERIODS: u32 = 3;
 
 /// This process's evidence of a twin.
 #[derive(Default)]
 pub(crate) struct Twin {
-    /// When a peer last refused this process as a duplicate, or a dial last reached the twin.
+    /// When this process last detected a twin.
     detected_at: Mutex<Option<Instant>>,
     /// The number of dials that have reached the twin.
     times_reached: AtomicU64,
-    /// This node's id (for the error), and the time until which this process yields. `None` if it has never yielded.
-    yields: watch::Sender<Option<(NodeId, Instant)>>,
+    /// `None` if this process has never yielded.
+    yields: watch::Sender<Option<Yielding>>,
     /// The latest dial of each address.
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
     /// Limits the rate of the warning about a twin.
     warnings: Throttle,
 }
 
+/// A period in which this process closes and refuses all connections.
+#[derive(Clone, Copy)]
+struct Yielding {
+    /// This node's id, for the error.
+    node: NodeId,
+    until: Instant,
+}
+
 /// The state of a dial that checks who listens at an address.
 enum Dial {
     Running,
-    /// Holds the result, and the time at which [`is_duplicate_ruled_out`] first used it. The lifetime starts at that use. The calls
-    /// can be an election timeout apart, so a lifetime that started earlier could end before any call has seen the result.
-    Ended(Listener, Option<Instant>),
+    Ended {
+        reached: Reached,
+        /// When [`is_ruled_out`] first used the result, which starts its validity period. Two calls of that function can be an
+        /// election timeout apart. A period that started at the end of the dial could expire before any call has seen the result.
+        first_used: Option<Instant>,
+    },
 }
 
 /// The process that a dial has reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Listener {
-    /// This process itself.
-    Own,
+enum Reached {
+    Itself,
     /// Another process with this node's id.
     Twin,
     /// No process, or one with another id.
-    None,
+    Neither,
 }
 
 impl Twin {
-    /// Records any sign of a twin, such as a peer's refusal of this process as a duplicate, and logs a warning.
+    /// Records the detection of a twin, and logs a warning.
     pub(crate) fn on_duplicate_detected(&self) {
         *self.detected_at.lock() = Some(Instant::now());
         if self.warnings.pass().is_some() {
@@ -81,7 +93,7 @@ impl Twin {
         }
     }
 
-    /// Records that a dial has reached the twin itself. The handshake calls this.
+    /// Records that a dial has reached the twin, which is also a detection. The handshake calls this method.
     pub(crate) fn on_duplicate_reached(&self) {
         self.times_reached.fetch_add(1, Ordering::Relaxed);
         self.on_duplicate_detected();
@@ -90,7 +102,7 @@ impl Twin {
     /// Fails while this process yields to the real member.
     pub(crate) fn check(&self) -> Result<(), Error> {
         match *self.yields.borrow() {
-            Some((node, until)) if Instant::now() < until => Err(Error::Duplicate(node)),
+            Some(Yielding { node, until }) if Instant::now() < until => Err(Error::Duplicate(node)),
             Some(_) | None => Ok(()),
         }
     }
@@ -107,23 +119,23 @@ impl Twin {
     }
 }
 
-fn lifetime(common: &Common) -> Duration {
-    LIFETIME_BACKOFFS * common.config.backoff_max
+fn validity_period(common: &Common) -> Duration {
+    VALIDITY_BACKOFFS * common.config.backoff_max
 }
 
-/// Whether an event at the time `evidence` is still within its lifetime. `None` means that it never happened.
-pub(crate) fn is_recent(common: &Common, evidence: Option<Instant>) -> bool {
-    evidence.is_some_and(|at| at.elapsed() < lifetime(common))
+/// Whether an event happened less than one validity period ago. `None` means that it never happened.
+pub(crate) fn is_recent(common: &Common, happened_at: Option<Instant>) -> bool {
+    happened_at.is_some_and(|at| at.elapsed() < validity_period(common))
 }
 
 /// Whether a twin has been detected recently.
-pub(crate) fn has_recent_evidence(common: &Common) -> bool {
+pub(crate) fn was_detected_recently(common: &Common) -> bool {
     is_recent(common, *common.admission.twin.detected_at.lock())
 }
 
 /// Whether a recent dial of `address`, the member's recorded address, has ruled out a twin. If there is no recent result, starts a
 /// dial and returns false, and the caller asks again later. `is_join_requested` says that the operator has requested the join.
-pub(crate) fn is_duplicate_ruled_out(
+pub(crate) fn is_ruled_out(
     common: &Arc<Common>,
     links: &Links,
     address: &PeerAddress,
@@ -133,18 +145,19 @@ pub(crate) fn is_duplicate_ruled_out(
     let mut dials = twin.dials.lock();
     match dials.get_mut(address) {
         Some(Dial::Running) => return false,
-        Some(Dial::Ended(listener, first_used))
-            if first_used.is_none_or(|at| at.elapsed() < lifetime(common)) =>
-        {
+        Some(Dial::Ended {
+            reached,
+            first_used,
+        }) if first_used.is_none_or(|at| at.elapsed() < validity_period(common)) => {
             first_used.get_or_insert_with(Instant::now);
-            let is_clear = match listener {
-                Listener::Own => true,
-                Listener::Twin => false,
-                Listener::None => is_join_requested || twin.detected_at.lock().is_none(),
+            let dial_permits = match reached {
+                Reached::Itself => true,
+                Reached::Twin => false,
+                Reached::Neither => is_join_requested || twin.detected_at.lock().is_none(),
             };
-            return is_clear && !has_recent_evidence(common);
+            return dial_permits && !was_detected_recently(common);
         }
-        Some(Dial::Ended(..)) | None => {}
+        Some(Dial::Ended { .. }) | None => {}
     }
     dials.insert(address.clone(), Dial::Running);
     drop(dials);
@@ -155,25 +168,30 @@ pub(crate) fn is_duplicate_ruled_out(
 /// Dials `address`, and records which process listens there. This process yields if that is its twin.
 async fn dial(common: Arc<Common>, address: PeerAddress) {
     let twin = &common.admission.twin;
-    let times_reached = twin.times_reached.load(Ordering::Relaxed);
+    let times_reached_before = twin.times_reached.load(Ordering::Relaxed);
     let dial = handshake::connect_to_any(&common, &address);
     // The handshake fails with `Duplicate` both if it reaches this process and if it reaches a twin. Only in the second case does it
-    // call `on_duplicate_reached`, which raises `times_reached`.
-    let listener = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
-        _ if twin.times_reached.load(Ordering::Relaxed) > times_reached => Listener::Twin,
-        Ok(Err(Error::Duplicate(_))) => Listener::Own,
-        Ok(_) | Err(_) => Listener::None,
+    // call `on_twin_reached`, which raises `times_reached`.
+    let reached = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
+        _ if twin.times_reached.load(Ordering::Relaxed) > times_reached_before => Reached::Twin,
+        Ok(Err(Error::Duplicate(_))) => Reached::Itself,
+        Ok(_) | Err(_) => Reached::Neither,
     };
-    if listener == Listener::Twin {
-        let until = Instant::now() + YIELD_LIFETIMES * lifetime(&common);
-        twin.yields.send_replace(Some((common.config.node, until)));
-    } else if listener == Listener::None
+    if reached == Reached::Twin {
+        let until = Instant::now() + YIELD_PERIODS * validity_period(&common);
+        let node = common.config.node;
+        twin.yields.send_replace(Some(Yielding { node, until }));
+    } else if reached == Reached::Neither
         && twin.detected_at.lock().is_some()
-        && !has_recent_evidence(&common)
+        && !was_detected_recently(&common)
     {
         tracing::warn!(%address, "the member at this address may only be restarting: call Join to replace it");
     }
-    twin.dials
-        .lock()
-        .insert(address, Dial::Ended(listener, None));
+    twin.dials.lock().insert(
+        address,
+        Dial::Ended {
+            reached,
+            first_used: None,
+        },
+    );
 }

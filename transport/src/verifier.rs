@@ -13,6 +13,11 @@
 //! revocation.
 //!
 //! `webpki` ignores the `pathLenConstraint` and the revocation of a trust anchor, so [`Authorities`] enforces both.
+//!
+//! A chain therefore passes one or both of two checks:
+//!
+//! 1. The *standard check* is the verifier of `rustls`. It is skipped for a leaf that must be normalised.
+//! 2. The *extended check* calls `webpki` directly, and adds the rules above. It runs only if one of them can apply.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -92,7 +97,7 @@ pub struct Authorities {
 #[derive(Debug, Clone, Default)]
 struct AnchorDetails {
     /// The maximum number of intermediate certificates below the CA, or `None` for no limit.
-    path_limit: Option<usize>,
+    max_intermediates: Option<usize>,
     issuer: Vec<u8>,
     serial: Vec<u8>,
     is_revoked: bool,
@@ -103,7 +108,8 @@ impl AnchorDetails {
         let parsed = X509Certificate::from_der(certificate).ok()?.1;
         let constraints = parsed.basic_constraints().ok().flatten();
         Some(Self {
-            path_limit: constraints.and_then(|all| all.value.path_len_constraint?.try_into().ok()),
+            max_intermediates: constraints
+                .and_then(|all| all.value.path_len_constraint?.try_into().ok()),
             issuer: contents(parsed.issuer().as_raw())?.to_vec(),
             serial: parsed.raw_serial().to_vec(),
             is_revoked: false,
@@ -130,7 +136,7 @@ impl Authorities {
         Self { roots, details }
     }
 
-    fn all(&self) -> impl Iterator<Item = (&TrustAnchor<'static>, &AnchorDetails)> {
+    fn anchors(&self) -> impl Iterator<Item = (&TrustAnchor<'static>, &AnchorDetails)> {
         self.roots.roots.iter().zip(&self.details)
     }
 
@@ -147,9 +153,9 @@ impl Authorities {
 
     /// Returns the position of a CA that must be marked next: a list revokes it, or all its issuers are revoked.
     fn next_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
-        self.all().position(|(anchor, details)| {
+        self.anchors().position(|(anchor, details)| {
             let mut issuers = self
-                .all()
+                .anchors()
                 .filter(|(other, _)| *other.subject == details.issuer)
                 .peekable();
             let are_issuers_revoked =
@@ -164,13 +170,14 @@ impl Authorities {
     /// Checks that the path's trust anchor is not revoked, and that its path length constraint allows the path's intermediates.
     fn check_anchor(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
         let length = path.intermediate_certificates().count();
-        let mut valid = self
-            .all()
+        // Several trusted certificates can yield the same anchor. One that permits the path is enough.
+        let mut unrevoked = self
+            .anchors()
             .filter(|(root, details)| *root == path.anchor() && !details.is_revoked)
             .peekable();
-        valid.peek().ok_or(webpki::Error::CertRevoked)?;
-        valid
-            .any(|(_, details)| details.path_limit.is_none_or(|max| length <= max))
+        unrevoked.peek().ok_or(webpki::Error::CertRevoked)?;
+        unrevoked
+            .any(|(_, details)| details.max_intermediates.is_none_or(|max| length <= max))
             .then_some(())
             .ok_or(webpki::Error::PathLenConstraintViolated)
     }
@@ -232,11 +239,11 @@ impl ClientCertVerifier for ClientVerifier {
                 .verify_client_cert(leaf, intermediates, now)
                 .map(drop)
         };
-        if let Some(leaf) =
-            Normalised::run_standard_verifier(standard, leaf, intermediates, &self.authorities)?
+        if let Verdict::NeedsExtendedCheck(leaf) =
+            run_standard_check(standard, leaf, intermediates, &self.authorities)?
         {
             let usage = KeyUsage::client_auth();
-            leaf.verify(intermediates, &self.authorities, &self.lists, usage, now)?;
+            leaf.run_extended_check(intermediates, &self.authorities, &self.lists, usage, now)?;
         }
         Ok(ClientCertVerified::assertion())
     }
@@ -320,10 +327,10 @@ impl ServerCertVerifier for ServerVerifier {
         let (roots, all) = (&authorities.roots, algorithms().all);
         let standard =
             || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
-        if let Some(leaf) =
-            Normalised::run_standard_verifier(standard, leaf, intermediates, authorities)?
+        if let Verdict::NeedsExtendedCheck(leaf) =
+            run_standard_check(standard, leaf, intermediates, authorities)?
         {
-            leaf.verify(
+            leaf.run_extended_check(
                 intermediates,
                 authorities,
                 &[],
@@ -348,73 +355,93 @@ fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
     Normalised::of(leaf).map_or_else(|| leaf.clone(), |leaf| leaf.certificate)
 }
 
+/// The result of a standard check that has not rejected the chain.
+enum Verdict {
+    /// The chain is fully verified.
+    Verified,
+    /// The caller must still call [`Normalised::run_extended_check`].
+    NeedsExtendedCheck(Normalised),
+}
+
+/// Runs `standard`, the standard verifier of `rustls`, unless the leaf must be normalised.
+///
+/// The extended check is needed in three cases:
+/// - The leaf was normalised, so `standard` has not run.
+/// - The chain has intermediate certificates. `standard` ignores the trust anchor's path length constraint.
+/// - One of the authorities is revoked. `standard` ignores the revocation of a trust anchor.
+fn run_standard_check(
+    standard: impl FnOnce() -> Result<(), TlsError>,
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+    authorities: &Authorities,
+) -> Result<Verdict, TlsError> {
+    if let Some(normalised) = Normalised::of(leaf) {
+        return Ok(Verdict::NeedsExtendedCheck(normalised));
+    }
+    standard()?;
+    let has_revoked = authorities.details.iter().any(|details| details.is_revoked);
+    Ok(if has_revoked || !intermediates.is_empty() {
+        Verdict::NeedsExtendedCheck(Normalised::unchanged(leaf))
+    } else {
+        Verdict::Verified
+    })
+}
+
 /// A leaf certificate in the form that `webpki` accepts: X.509 version 3, and without `CA:TRUE`.
+///
+/// A certificate's *body* is its `tbsCertificate`, the part that the issuer signs. Both bodies are empty if the leaf needed no change.
 #[derive(Debug)]
 struct Normalised {
     certificate: CertificateDer<'static>,
-    /// The copy's `tbsCertificate` (the part that an issuer signs), which no longer matches the signature. Empty if the leaf needed
-    /// no change.
-    body: Vec<u8>,
-    /// The original's `tbsCertificate`, which the issuer has signed. Empty if the leaf needed no change.
-    signed_body: Vec<u8>,
+    /// The body of `certificate`, which no longer matches the signature.
+    changed_body: Vec<u8>,
+    /// The body of the original leaf, which the issuer has signed.
+    original_body: Vec<u8>,
 }
 
 impl Normalised {
-    /// Runs `standard`, the standard verifier of `rustls`, unless the leaf must be normalised. Returns `None` if the chain is then
-    /// fully verified.
-    ///
-    /// Returns the leaf if the caller must still check it with [`Self::verify`]. There are three such cases:
-    /// - The leaf was normalised, so `standard` has not run.
-    /// - The chain has intermediate certificates. `standard` ignores the trust anchor's path length constraint.
-    /// - One of the authorities is revoked. `standard` ignores the revocation of a trust anchor.
-    fn run_standard_verifier(
-        standard: impl FnOnce() -> Result<(), TlsError>,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        authorities: &Authorities,
-    ) -> Result<Option<Self>, TlsError> {
-        if let changed @ Some(_) = Self::of(leaf) {
-            return Ok(changed);
-        }
-        standard()?;
-        let has_revoked = authorities.details.iter().any(|details| details.is_revoked);
-        Ok((has_revoked || !intermediates.is_empty()).then(|| Self {
+    /// Wraps a leaf that `webpki` accepts as it is.
+    fn unchanged(leaf: &CertificateDer<'_>) -> Self {
+        Self {
             certificate: leaf.clone().into_owned(),
-            body: Vec::new(),
-            signed_body: Vec::new(),
-        }))
+            changed_body: Vec::new(),
+            original_body: Vec::new(),
+        }
     }
 
     /// Normalises a leaf. Returns `None` if it needs no change or is malformed.
     fn of(leaf: &[u8]) -> Option<Self> {
+        // The pattern `[]` requires that no bytes follow the certificate.
         let ([], parsed) = X509Certificate::from_der(leaf).ok()? else {
             return None;
         };
-        let signed_body = parsed.tbs_certificate.as_ref();
-        let body = if parsed.version() == X509Version::V1 && parsed.extensions().is_empty() {
-            sequence(&[VERSION_3, contents(signed_body)?])
+        let original_body = parsed.tbs_certificate.as_ref();
+        let changed_body = if parsed.version() == X509Version::V1 && parsed.extensions().is_empty()
+        {
+            sequence(&[VERSION_3, contents(original_body)?])
         } else {
             let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS);
             // The pattern is the DER of `BasicConstraints`: a sequence that starts with a boolean (tag 1, length 1) that is true.
             let [SEQUENCE, _, 1, 1, is_ca @ 0xff, ..] = constraints.ok()??.value else {
                 return None;
             };
-            // Set that boolean to false in a copy. `is_ca` points into `signed_body`, so the two addresses give its offset.
+            // Set that boolean to false in a copy. `is_ca` points into `original_body`, so the two addresses give its offset.
             let at = std::ptr::from_ref(is_ca).addr();
-            let mut body = signed_body.to_vec();
-            *body.get_mut(at.checked_sub(signed_body.as_ptr().addr())?)? = 0;
-            body
+            let mut changed_body = original_body.to_vec();
+            *changed_body.get_mut(at.checked_sub(original_body.as_ptr().addr())?)? = 0;
+            changed_body
         };
-        let signature = contents(leaf)?.strip_prefix(signed_body)?;
+        // The signature's algorithm and value follow the body.
+        let signature = contents(leaf)?.strip_prefix(original_body)?;
         Some(Self {
-            certificate: sequence(&[&body, signature]).into(),
-            body,
-            signed_body: signed_body.to_vec(),
+            certificate: sequence(&[&changed_body, signature]).into(),
+            changed_body,
+            original_body: original_body.to_vec(),
         })
     }
 
     /// Verifies the chain with `webpki`, and applies the checks of [`Authorities`] to its trust anchor.
-    fn verify(
+    fn run_extended_check(
         &self,
         intermediates: &[CertificateDer<'_>],
         authorities: &Authorities,
@@ -422,21 +449,27 @@ impl Normalised {
         usage: KeyUsage,
         now: UnixTime,
     ) -> Result<(), TlsError> {
-        let all = algorithms().all.iter();
-        let all: Vec<_> = all
-            .map(|standard| OriginalBytesAlgorithm(*standard, self))
+        let supported = algorithms().all.iter();
+        let wrapped: Vec<_> = supported
+            .map(|&standard| OriginalBytesAlgorithm {
+                standard,
+                leaf: self,
+            })
             .collect();
-        let all: Vec<&dyn SignatureVerificationAlgorithm> =
-            all.iter().map(|one| one as _).collect();
+        let signature_algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
+            wrapped.iter().map(|algorithm| algorithm as _).collect();
         let lists: Vec<_> = lists.iter().collect();
-        let revocation = RevocationOptionsBuilder::new(&lists).ok();
-        let revocation =
-            revocation.map(|lists| lists.with_status_policy(UnknownStatusPolicy::Allow).build());
+        let builder = RevocationOptionsBuilder::new(&lists).ok(); // `None` if there is no list
+        let revocation = builder.map(|builder| {
+            builder
+                .with_status_policy(UnknownStatusPolicy::Allow)
+                .build()
+        });
         let verified = EndEntityCert::try_from(&self.certificate).and_then(|leaf| {
             let roots = &authorities.roots.roots;
             let check = |path: &VerifiedPath<'_>| authorities.check_anchor(path);
             leaf.verify_for_usage(
-                &all,
+                &signature_algorithms,
                 roots,
                 intermediates,
                 now,
@@ -458,11 +491,15 @@ impl Normalised {
     }
 }
 
-/// An algorithm that verifies the signature of a normalised leaf over its original bytes.
+/// Wraps a signature algorithm. When `webpki` passes the leaf's changed body, the signature is verified over the original body instead.
 ///
-/// A normalised certificate is not a CA, so a peer cannot use this substitution to pass it off as an intermediate certificate.
+/// A peer could send the changed leaf as an intermediate certificate too, and its signature would then pass. That gains nothing,
+/// because a normalised certificate is never a CA.
 #[derive(Debug)]
-struct OriginalBytesAlgorithm<'a>(&'static dyn SignatureVerificationAlgorithm, &'a Normalised);
+struct OriginalBytesAlgorithm<'a> {
+    standard: &'static dyn SignatureVerificationAlgorithm,
+    leaf: &'a Normalised,
+}
 
 impl SignatureVerificationAlgorithm for OriginalBytesAlgorithm<'_> {
     fn verify_signature(
@@ -471,18 +508,22 @@ impl SignatureVerificationAlgorithm for OriginalBytesAlgorithm<'_> {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), InvalidSignature> {
-        let Self(standard, leaf) = self;
-        let is_leaf = message == leaf.body;
-        let signed = if is_leaf { &leaf.signed_body } else { message };
+        let Self { standard, leaf } = self;
+        let is_leaf = message == leaf.changed_body;
+        let signed = if is_leaf {
+            &leaf.original_body
+        } else {
+            message
+        };
         standard.verify_signature(key, signed, signature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.public_key_alg_id()
+        self.standard.public_key_alg_id()
     }
 
     fn signature_alg_id(&self) -> AlgorithmIdentifier {
-        self.0.signature_alg_id()
+        self.standard.signature_alg_id()
     }
 }
 

@@ -3,6 +3,8 @@
 //! A correct sender first sends an *offer*, which describes the snapshot file, and then the file in *chunks* ([`super::wire`]). The
 //! receiver keeps an incomplete file as a *partial* file, so that a new connection can resume it. When the file is complete, the
 //! receiver *delivers* an `InstallSnapshot` message for Raft.
+//!
+//! Every parameter `data` is the remaining fuzz input. A function consumes bytes from its front to make its choices.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,33 +117,34 @@ impl Hostile {
                 self.now += self.retention / 2;
                 self.receiver.expire(self.now);
             }
-            2 => connection.bytes.extend_from_slice(&take(data)),
+            2 => connection.unread.extend_from_slice(&take_bytes(data)),
             3 => connection.send(&Frame::Offer(arbitrary_offer(data))),
             4 => connection.offer_arbitrary_bytes(data),
             5 => connection.offer_genuine(&self.files, data),
             6 => connection.offer_with_wrong_field(&self.files, data),
             7 => connection.send(&Frame::Chunk {
                 offset: take_byte(data).into(),
-                bytes: take(data),
+                bytes: take_bytes(data),
             }),
             8 => connection.send(&wrong_direction_frame(data)),
-            9 => connection.send_damaged(take_byte(data)),
-            10 => connection.bytes.extend_from_slice(&truncated_frame(data)),
+            9 => connection.send_damaged_chunk(take_byte(data)),
+            10 => connection.unread.extend_from_slice(&truncated_frame(data)),
             _ => connection.send_next_chunk(),
         }
-        let arrived = connection.drain(self.now);
-        if arrived.is_none() {
+        let delivered = connection.feed_receiver(self.now);
+        let is_closed = delivered.is_none();
+        if is_closed {
             *connection = Connection::new(&self.receiver);
         }
         assert!(
             self.receiver.partials() <= MAX_PARTIALS,
             "more partial files than allowed"
         );
-        let arrived = arrived.unwrap_or_default();
-        for envelope in &arrived {
+        let delivered = delivered.unwrap_or_default();
+        for envelope in &delivered {
             check_delivered(self.store.as_ref(), envelope);
         }
-        arrived
+        delivered
     }
 }
 
@@ -163,7 +166,7 @@ struct Connection {
     /// The receiver's end. The other fields are the sender's.
     incoming: Incoming,
     /// The bytes that were sent, but that the receiver has not read yet.
-    bytes: BytesMut,
+    unread: BytesMut,
     /// The contents of the file that was offered last.
     file: Bytes,
     /// The number of bytes of `file` that the receiver has acknowledged.
@@ -181,21 +184,21 @@ impl Connection {
         };
         Self {
             incoming: receiver.connection(ends),
-            bytes: BytesMut::new(),
+            unread: BytesMut::new(),
             file: Bytes::new(),
             acked: 0,
         }
     }
 
     fn send(&mut self, frame: &Frame) {
-        self.bytes.extend_from_slice(&wire::encode(frame));
+        self.unread.extend_from_slice(&wire::encode(frame));
     }
 
     /// Offers arbitrary bytes as a file, with their correct length and checksum. A store that parses its files will reject them.
     fn offer_arbitrary_bytes(&mut self, data: &mut &[u8]) {
-        self.file = take(data);
+        self.file = take_bytes(data);
         let checksum = crc32fast::hash(&self.file);
-        let offer = offer(data, self.file.len() as u64, checksum);
+        let offer = offer_for(data, self.file.len() as u64, checksum);
         self.send(&Frame::Offer(offer));
     }
 
@@ -217,7 +220,7 @@ impl Connection {
         match take_byte(data) % 8 {
             0 => offer.bytes += 1,
             1 => offer.bytes -= 1,
-            2 => offer.bytes = length(data),
+            2 => offer.bytes = arbitrary_length(data),
             3 => offer.checksum ^= 1,
             4 => offer.group.0 ^= 3,
             5 => snapshot.index = snapshot.index.next(),
@@ -229,15 +232,15 @@ impl Connection {
 
     /// Sends the next chunk of the offered file, if any bytes remain.
     fn send_next_chunk(&mut self) {
-        if let Some(bytes) = self.next_bytes() {
+        if let Some(bytes) = self.next_chunk_bytes() {
             let offset = self.acked;
             self.send(&Frame::Chunk { offset, bytes });
         }
     }
 
     /// Sends the next chunk with one bit flipped, in a frame whose checksum is correct.
-    fn send_damaged(&mut self, position: u8) {
-        if let Some(bytes) = self.next_bytes() {
+    fn send_damaged_chunk(&mut self, position: u8) {
+        if let Some(bytes) = self.next_chunk_bytes() {
             let (offset, mut bytes) = (self.acked, bytes.to_vec());
             let at = usize::from(position) % bytes.len();
             bytes[at] ^= 1 << (position % 8);
@@ -247,7 +250,7 @@ impl Connection {
     }
 
     /// Returns the next chunk: half of the unacknowledged bytes, and at least 64 if that many remain.
-    fn next_bytes(&self) -> Option<Bytes> {
+    fn next_chunk_bytes(&self) -> Option<Bytes> {
         let first = usize::try_from(self.acked).map_or(usize::MAX, |acked| acked);
         let rest = self.file.get(first..)?.len();
         let count = (rest / 2).max(64).min(rest);
@@ -255,23 +258,23 @@ impl Connection {
     }
 
     /// Feeds all sent bytes to the receiver. Returns the delivered messages, or `None` if the receiver closes the connection.
-    fn drain(&mut self, now: Duration) -> Option<Vec<Envelope>> {
-        let mut arrived = Vec::new();
-        let mut take_all = || -> Result<(), Error> {
-            while let Taken::Frame(frame) = wire::take(&mut self.bytes)? {
-                let (replies, delivered) = self.incoming.on_frame_to_end(frame, now)?;
+    fn feed_receiver(&mut self, now: Duration) -> Option<Vec<Envelope>> {
+        let mut delivered = Vec::new();
+        let mut handle_frames = || -> Result<(), Error> {
+            while let Taken::Frame(frame) = wire::take(&mut self.unread)? {
+                let (replies, message) = self.incoming.on_frame_to_end(frame, now)?;
                 for reply in replies {
                     assert_eq!(wire::decode(wire::encode(&reply)).ok(), Some(reply.clone()));
                     if let Frame::Resume { offset } | Frame::Ack { offset } = reply {
                         self.acked = offset;
                     }
                 }
-                arrived.extend(delivered);
+                delivered.extend(message);
             }
             Ok(())
         };
-        match take_all() {
-            Ok(()) => Some(arrived),
+        match handle_frames() {
+            Ok(()) => Some(delivered),
             Err(_) => None,
         }
     }
@@ -283,8 +286,8 @@ fn choose<'a>(files: &'a [Genuine], data: &mut &[u8]) -> Option<&'a Genuine> {
     files.get(at)
 }
 
-/// Returns an offer with this length and checksum. The group and the index come from small ranges, so that offers often collide.
-fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
+/// Returns an offer for a file of this length and checksum. The group and the index come from small ranges, so offers often collide.
+fn offer_for(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
     Offer {
         group: GroupId((take_byte(data) % 4).into()),
         term: Term(take_byte(data).into()),
@@ -300,13 +303,13 @@ fn offer(data: &mut &[u8], bytes: u64, checksum: u32) -> Offer {
 
 /// Returns an offer with an arbitrary length and checksum, which belong to no file.
 fn arbitrary_offer(data: &mut &[u8]) -> Offer {
-    let bytes = length(data);
+    let bytes = arbitrary_length(data);
     let checksum = take_byte(data).into();
-    offer(data, bytes, checksum)
+    offer_for(data, bytes, checksum)
 }
 
 /// Returns an arbitrary length: a small number, a power of two, or the maximum.
-fn length(data: &mut &[u8]) -> u64 {
+fn arbitrary_length(data: &mut &[u8]) -> u64 {
     match take_byte(data) {
         few @ 0..=63 => few.into(),
         u8::MAX => u64::MAX,
@@ -340,7 +343,7 @@ fn take_byte(data: &mut &[u8]) -> u8 {
 }
 
 /// Takes a length byte and then that many bytes, or all that remain.
-fn take(data: &mut &[u8]) -> Bytes {
+fn take_bytes(data: &mut &[u8]) -> Bytes {
     let length = usize::from(take_byte(data)).min(data.len());
     data.copy_to_bytes(length)
 }

@@ -1,7 +1,7 @@
 //! The receiving side of snapshot transfers: the state of each connection, and the table of partial files that they share.
 //!
 //! The sender first *offers* a snapshot by describing its file. The receiver responds with the offset at which to resume, and the
-//! sender then streams chunks. Each partly received file occupies one *slot* of the table.
+//! sender then streams chunks. A *partial* file is one that is partly received. Each occupies one *slot* of the table.
 //!
 //! [`Receiver`] owns the table, and each connection has an [`Incoming`], which handles the sender's frames:
 //!
@@ -16,8 +16,8 @@
 //! With `Done`, the receiver builds Raft's `InstallSnapshot` message from the offer. The caller delivers that message to the engine.
 //!
 //! The methods of [`Incoming`] use the disk and may block for a long time, but never while they hold the table's lock. A thread
-//! takes a file out of its slot to work on it. An offer for that slot is refused as *busy* until the file is back. At most one thread
-//! therefore works on a slot, and a hung disk blocks only that thread.
+//! takes a file out of its slot to work on it, and then puts it back. The slot stays reserved meanwhile, and an offer for it is
+//! refused with `Busy`. At most one thread therefore works on a slot, and a hung disk blocks only that thread.
 //!
 //! Invariants:
 //! - The number of slots never exceeds [`SnapshotLimits::parallel_receives`].
@@ -42,7 +42,7 @@ use crate::error::Error;
 /// The partly received snapshot files of a node.
 pub struct Receiver {
     store: Arc<dyn SnapshotStore>,
-    max_partials: usize,
+    max_slots: usize,
     /// How long a partial file is kept without progress.
     retention: Duration,
     table: Mutex<Table>,
@@ -50,22 +50,23 @@ pub struct Receiver {
 
 #[derive(Default)]
 struct Table {
+    /// Whether the receiver has shut down.
     closed: bool,
-    /// The number of connections so far, which is also the id of the newest one.
-    connections: u64,
-    partials: BTreeMap<SlotKey, Partial>,
+    /// The id of the newest connection. Ids count up from 1.
+    last_connection_id: u64,
+    slots: BTreeMap<SlotKey, Slot>,
 }
 
 /// Identifies a slot by the sender and the group.
 type SlotKey = (NodeId, GroupId);
 
 /// A slot of the table, with its partly received file.
-struct Partial {
+struct Slot {
     offer: Offer,
     /// The file, or `None` while a thread creates it or works on it.
     file: Option<Box<dyn IncomingSnapshot>>,
     /// The id of the connection that may append to the file, or `None` if that connection broke.
-    owner: Option<u64>,
+    owner_id: Option<u64>,
     /// When the file last grew or was offered.
     last_progress: Duration,
 }
@@ -87,7 +88,7 @@ pub struct Incoming {
     ends: Ends,
     /// The connection's id, which marks the slot that it owns.
     id: u64,
-    current: TransferState,
+    state: TransferState,
 }
 
 /// The transfer state of a connection.
@@ -96,7 +97,7 @@ enum TransferState {
     /// The connection waits for an offer.
     Idle,
     /// The connection receives the file in this slot.
-    Transfer(SlotKey),
+    Receiving(SlotKey),
     /// The connection waits for an offer after a refusal. The sender may not have seen the refusal yet, so its chunks are
     /// skipped. Closing the connection with unread chunks would cause a TCP reset, which could discard the refusal.
     Refused,
@@ -139,7 +140,7 @@ impl Receiver {
     pub fn new(store: Arc<dyn SnapshotStore>, limits: &SnapshotLimits) -> Arc<Self> {
         Arc::new(Self {
             store,
-            max_partials: limits.parallel_receives,
+            max_slots: limits.parallel_receives,
             retention: limits.partial_retention,
             table: Mutex::default(),
         })
@@ -148,24 +149,24 @@ impl Receiver {
     /// Registers a new connection. When the returned `Incoming` is dropped, its partial file remains for a later connection.
     pub fn connection(self: &Arc<Self>, ends: Ends) -> Incoming {
         let mut table = self.table.lock();
-        table.connections += 1;
+        table.last_connection_id += 1;
         Incoming {
             receiver: Arc::clone(self),
             ends,
-            id: table.connections,
-            current: TransferState::Idle,
+            id: table.last_connection_id,
+            state: TransferState::Idle,
         }
     }
 
     /// Deletes the files that have not grown within the retention time, and returns their number. Blocks on disk I/O.
     pub fn expire(&self, now: Duration) -> usize {
         let mut table = self.table.lock();
-        let is_old = |partial: &Partial| partial.last_progress + self.retention <= now;
-        let partials = std::mem::take(&mut table.partials);
-        let (expired, kept): (BTreeMap<_, _>, _) = partials
+        let is_old = |slot: &Slot| slot.last_progress + self.retention <= now;
+        let slots = std::mem::take(&mut table.slots);
+        let (expired, kept): (BTreeMap<_, _>, _) = slots
             .into_iter()
-            .partition(|(_, partial)| partial.file.is_some() && is_old(partial));
-        table.partials = kept;
+            .partition(|(_, slot)| slot.file.is_some() && is_old(slot));
+        table.slots = kept;
         // The expired files are deleted when `expired` is dropped, after the lock is released.
         drop(table);
         expired.len()
@@ -175,48 +176,51 @@ impl Receiver {
     pub fn close(&self) {
         let mut table = self.table.lock();
         table.closed = true;
-        let partials = std::mem::take(&mut table.partials);
+        let slots = std::mem::take(&mut table.slots);
         drop(table);
-        drop(partials);
+        drop(slots);
     }
 
     /// Returns the current number of partial files.
     pub fn partials(&self) -> usize {
-        self.table.lock().partials.len()
+        self.table.lock().slots.len()
     }
 }
 
 impl Table {
-    /// Takes the file out of a slot, if the connection `owner` owns it.
-    fn take(&mut self, key: SlotKey, owner: u64) -> Option<Box<dyn IncomingSnapshot>> {
-        let partial = self.partials.get_mut(&key)?;
-        partial.file.take_if(|_| partial.owner == Some(owner))
+    /// Takes the file out of a slot, if the connection `owner_id` owns the slot.
+    fn take_file(&mut self, key: SlotKey, owner_id: u64) -> Option<Box<dyn IncomingSnapshot>> {
+        let slot = self.slots.get_mut(&key)?;
+        slot.file.take_if(|_| slot.owner_id == Some(owner_id))
     }
 
-    /// If the table is full, evicts and returns the oldest file that has no connection. Fails if there is no such file.
-    fn evict_if_full(&mut self, max_partials: usize) -> Result<Option<Partial>, Refusal> {
-        if self.partials.len() < max_partials {
+    /// Makes room for one more slot. Returns `None` if the table already has room.
+    ///
+    /// Otherwise removes and returns an *abandoned* slot, whose connection has broken: the one with the oldest progress. Fails if no
+    /// slot is abandoned.
+    fn evict_if_full(&mut self, max_slots: usize) -> Result<Option<Slot>, Refusal> {
+        if self.slots.len() < max_slots {
             return Ok(None);
         }
-        let is_abandoned = |partial: &Partial| partial.owner.is_none() && partial.file.is_some();
-        let mut idle: Vec<_> = self
-            .partials
+        let is_abandoned = |slot: &Slot| slot.owner_id.is_none() && slot.file.is_some();
+        let mut abandoned: Vec<_> = self
+            .slots
             .iter()
-            .filter(|(_, p)| is_abandoned(p))
+            .filter(|(_, slot)| is_abandoned(slot))
             .collect();
-        idle.sort_by_key(|(_, partial)| partial.last_progress);
-        let oldest = *idle.first().ok_or(Refusal::Busy)?.0;
-        Ok(self.partials.remove(&oldest))
+        abandoned.sort_by_key(|(_, slot)| slot.last_progress);
+        let &(&oldest, _) = abandoned.first().ok_or(Refusal::Busy)?;
+        Ok(self.slots.remove(&oldest))
     }
 }
 
 /// The result of looking up an offer in the table.
 enum SlotLookup {
     /// The file exists, and has this many bytes.
-    Existing(u64),
-    /// A new slot is reserved. The value is the slot that it has evicted, if any. Dropping that value deletes a file, so the caller
-    /// must drop it without holding the lock.
-    New(Option<Partial>),
+    Existing { written: u64 },
+    /// A new slot is reserved, and has no file yet. `evicted` is the slot that it has replaced, if any. Dropping `evicted` deletes
+    /// a file, so the caller must drop it without holding the lock.
+    Reserved { evicted: Option<Slot> },
 }
 
 impl Incoming {
@@ -226,18 +230,18 @@ impl Incoming {
     /// Fails if the frame violates the protocol, or if this connection no longer owns its slot. The caller must then close the
     /// connection. The bytes received so far remain for a later connection.
     pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<Answer, Error> {
-        match (frame, self.current) {
+        match (frame, self.state) {
             (Frame::Offer(offer), TransferState::Idle | TransferState::Refused) => {
                 Ok(self.on_offer(&offer, now))
             }
-            (Frame::Chunk { offset, bytes }, TransferState::Transfer(key)) => {
+            (Frame::Chunk { offset, bytes }, TransferState::Receiving(key)) => {
                 self.on_chunk(key, offset, &bytes, now)
             }
             (Frame::Chunk { .. }, TransferState::Refused) => Ok(Answer::no_reply()),
             (Frame::Chunk { .. }, TransferState::Idle) => {
                 Err(Error::Malformed("a chunk of nothing"))
             }
-            (Frame::Offer(_), TransferState::Transfer(_)) => {
+            (Frame::Offer(_), TransferState::Receiving(_)) => {
                 Err(Error::Malformed("an offer within a transfer"))
             }
             (
@@ -261,14 +265,14 @@ impl Incoming {
         frame: Frame,
         now: Duration,
     ) -> Result<(Vec<Frame>, Option<Envelope>), Error> {
-        let mut response = self.on_frame(frame, now)?;
+        let mut answer = self.on_frame(frame, now)?;
         let mut replies = Vec::new();
-        if response.then == Then::Finish {
-            replies.extend(response.reply);
-            response = self.finish()?;
+        if answer.then == Then::Finish {
+            replies.extend(answer.reply);
+            answer = self.finish()?;
         }
-        replies.extend(response.reply);
-        let delivered = match response.then {
+        replies.extend(answer.reply);
+        let delivered = match answer.then {
             Then::Deliver(envelope) => Some(envelope),
             Then::Wait | Then::Finish => None,
         };
@@ -277,12 +281,12 @@ impl Incoming {
 
     fn on_offer(&mut self, offer: &Offer, now: Duration) -> Answer {
         let key = (self.ends.from, offer.group);
-        match self.find(key, offer, now) {
+        match self.find_or_reserve_slot(key, offer, now) {
             Err(refusal) => self.refuse(refusal),
-            Ok(SlotLookup::Existing(written)) => self.resume(key, written, offer),
-            Ok(SlotLookup::New(evicted)) => {
+            Ok(SlotLookup::Existing { written }) => self.resume(key, written, offer),
+            Ok(SlotLookup::Reserved { evicted }) => {
                 drop(evicted);
-                match self.receiver.begin(offer) {
+                match self.receiver.create_file(offer) {
                     Err(refusal) => {
                         self.receiver.release_slot(key);
                         self.refuse(refusal)
@@ -302,41 +306,47 @@ impl Incoming {
     }
 
     /// Looks for the offered file in the table, or reserves a slot for it.
-    fn find(&self, key: SlotKey, offer: &Offer, now: Duration) -> Result<SlotLookup, Refusal> {
+    fn find_or_reserve_slot(
+        &self,
+        key: SlotKey,
+        offer: &Offer,
+        now: Duration,
+    ) -> Result<SlotLookup, Refusal> {
         let mut table = self.receiver.table.lock();
         if table.closed {
             return Err(Refusal::Busy);
         }
-        let owner = Some(self.id);
+        let owner_id = Some(self.id);
         let mut evicted = None;
-        if let Some(partial) = table.partials.get_mut(&key) {
-            let Some(file) = &partial.file else {
-                return Err(Refusal::Busy);
+        if let Some(slot) = table.slots.get_mut(&key) {
+            let Some(file) = &slot.file else {
+                return Err(Refusal::Busy); // another thread works on the file
             };
-            if partial.offer.is_same_file(offer) {
+            if slot.offer.is_same_file(offer) {
                 let written = file.written();
                 // The sender may have reached a newer term since its first offer. The delivered message carries the latest one.
-                partial.offer.term = offer.term;
-                partial.owner = owner;
-                partial.last_progress = now;
-                return Ok(SlotLookup::Existing(written));
+                slot.offer.term = offer.term;
+                slot.owner_id = owner_id;
+                slot.last_progress = now;
+                return Ok(SlotLookup::Existing { written });
             }
-            evicted = table.partials.remove(&key);
-        } else if let Some(oldest) = table.evict_if_full(self.receiver.max_partials)? {
+            evicted = table.slots.remove(&key); // the offered snapshot replaces the group's earlier one
+        } else if let Some(oldest) = table.evict_if_full(self.receiver.max_slots)? {
             evicted = Some(oldest);
         }
-        let reserved = Partial {
+        let reserved = Slot {
             offer: offer.clone(),
             file: None,
-            owner,
+            owner_id,
             last_progress: now,
         };
-        table.partials.insert(key, reserved);
-        Ok(SlotLookup::New(evicted))
+        table.slots.insert(key, reserved);
+        Ok(SlotLookup::Reserved { evicted })
     }
 
+    /// Accepts an offer, and asks the sender for the bytes from `offset` on.
     fn resume(&mut self, key: SlotKey, offset: u64, offer: &Offer) -> Answer {
-        self.current = TransferState::Transfer(key);
+        self.state = TransferState::Receiving(key);
         let then = if offset == offer.bytes {
             Then::Finish
         } else {
@@ -346,13 +356,13 @@ impl Incoming {
     }
 
     fn refuse(&mut self, refusal: Refusal) -> Answer {
-        self.current = TransferState::Refused;
+        self.state = TransferState::Refused;
         Answer::new(Frame::Refuse(refusal), Then::Wait)
     }
 
     /// Ends the transfer, and returns the `InstallSnapshot` message for delivery.
     fn complete_transfer(&mut self, offer: &Offer) -> Answer {
-        self.current = TransferState::Idle;
+        self.state = TransferState::Idle;
         let Ends {
             from,
             incarnation,
@@ -371,9 +381,9 @@ impl Incoming {
     ) -> Result<Answer, Error> {
         let (mut file, length) = {
             let mut table = self.receiver.table.lock();
-            let file = table.take(key, self.id);
+            let file = table.take_file(key, self.id);
             let file = file.ok_or(Error::Replaced(self.ends.from))?;
-            (file, table.partials[&key].offer.bytes)
+            (file, table.slots[&key].offer.bytes)
         };
         let written = file.written();
         if offset != written || bytes.is_empty() || bytes.len() as u64 > length - written {
@@ -399,14 +409,14 @@ impl Incoming {
     /// # Errors
     /// As [`Incoming::on_frame`].
     pub fn finish(&mut self) -> Result<Answer, Error> {
-        let TransferState::Transfer(key) = self.current else {
+        let TransferState::Receiving(key) = self.state else {
             return Err(Error::Malformed("nothing to finish"));
         };
         let (file, offer) = {
             let mut table = self.receiver.table.lock();
-            let file = table.take(key, self.id);
+            let file = table.take_file(key, self.id);
             let file = file.ok_or(Error::Replaced(self.ends.from))?;
-            (file, table.partials[&key].offer.clone())
+            (file, table.slots[&key].offer.clone())
         };
         if let Err(error) = file.finish() {
             return Ok(self.abort(key, &error));
@@ -420,17 +430,17 @@ impl Incoming {
         let (from, group) = key;
         tracing::warn!(%from, %group, %error, "a snapshot on its way in is given up");
         self.receiver.release_slot(key);
-        self.refuse(refusal(error))
+        self.refuse(refusal_for(error))
     }
 }
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        let TransferState::Transfer(key) = self.current else {
+        let TransferState::Receiving(key) = self.state else {
             return;
         };
-        if let Some(partial) = self.receiver.table.lock().partials.get_mut(&key) {
-            partial.owner.take_if(|owner| *owner == self.id);
+        if let Some(slot) = self.receiver.table.lock().slots.get_mut(&key) {
+            slot.owner_id.take_if(|owner_id| *owner_id == self.id);
         }
     }
 }
@@ -438,9 +448,9 @@ impl Drop for Incoming {
 impl Receiver {
     /// Creates the file for an offer, or returns `None` if the store already has that snapshot.
     ///
-    /// The offer is refused if the store has a snapshot with the same index but other metadata. The delivered message must
-    /// describe the stored file, because the replica resets its log from the message before it reads the file.
-    fn begin(&self, offer: &Offer) -> Result<Option<Box<dyn IncomingSnapshot>>, Refusal> {
+    /// The offer is refused if the store has a snapshot with the same index, but another term or membership. The delivered message
+    /// would then contradict the stored file, and the replica resets its log from that message before it reads the file.
+    fn create_file(&self, offer: &Offer) -> Result<Option<Box<dyn IncomingSnapshot>>, Refusal> {
         let Offer {
             group,
             ref snapshot,
@@ -450,28 +460,31 @@ impl Receiver {
         } = *offer;
         match self.store.open(group, snapshot.index) {
             Ok(_) => {
-                let mut known = self.store.of(group).into_iter();
-                match known.find(|known| known.index == snapshot.index) {
-                    Some(known) if known == *snapshot => return Ok(None),
+                let mut stored = self.store.of(group).into_iter();
+                match stored.find(|stored| stored.index == snapshot.index) {
+                    Some(stored) if stored == *snapshot => return Ok(None),
                     Some(_) => return Err(Refusal::Damaged),
-                    None => {} // removed meanwhile
+                    None => {} // the snapshot was removed after `open`
                 }
             }
             Err(SnapshotError::NotFound { .. } | SnapshotError::Damaged { .. }) => {}
-            Err(error) => return Err(refusal(&error)),
+            Err(error) => return Err(refusal_for(&error)),
         }
         let file = self.store.receive(group, snapshot, bytes, checksum);
-        file.map(Some).map_err(|error| refusal(&error))
+        file.map(Some).map_err(|error| refusal_for(&error))
     }
 
-    /// Returns a file to its slot. No other thread can have taken the slot. If the receiver was closed meanwhile, deletes the file.
+    /// Returns a file to its slot. Only [`Self::close`] can have removed the slot meanwhile, and the file is then deleted.
     fn put_back(&self, key: SlotKey, file: Box<dyn IncomingSnapshot>, now: Duration) {
         let mut table = self.table.lock();
-        if let Some(partial) = table.partials.get_mut(&key) {
-            partial.file = Some(file);
-            partial.last_progress = now;
+        if let Some(slot) = table.slots.get_mut(&key) {
+            slot.file = Some(file);
+            slot.last_progress = now;
         } else {
-            assert!(table.closed, "a place with a worker was given away");
+            assert!(
+                table.closed,
+                "a slot was removed while a thread worked on its file"
+            );
             drop(table);
             drop(file);
         }
@@ -479,11 +492,11 @@ impl Receiver {
 
     /// Frees a slot. Only the thread that has taken the slot's file may call this.
     fn release_slot(&self, key: SlotKey) {
-        self.table.lock().partials.remove(&key);
+        self.table.lock().slots.remove(&key);
     }
 }
 
-fn refusal(error: &SnapshotError) -> Refusal {
+fn refusal_for(error: &SnapshotError) -> Refusal {
     match error {
         SnapshotError::NoRoom { .. } => Refusal::NoRoom,
         SnapshotError::Damaged { .. } => Refusal::Damaged,

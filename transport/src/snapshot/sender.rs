@@ -20,6 +20,12 @@
 //! | `Postponed` | The receiver was still busy at the stall timeout. |
 //! | `Suspect` | The sender's file may be corrupt: it cannot be read, or it arrived damaged. |
 //!
+//! The caller sends a chunk in three steps, so that the read can run on another thread:
+//!
+//! 1. [`SendingSnapshot::next_chunk`] selects the chunk.
+//! 2. [`ChunkRead::run`] reads it from the file.
+//! 3. [`SendingSnapshot::leave`] marks it as sent (the chunk *leaves* this node), and returns the frame to write.
+//!
 //! [`SendingSnapshot`] performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
 //! time as `now`, measured from any fixed origin.
 //!
@@ -41,8 +47,8 @@ use super::wire::{self, Frame, MAX_CHUNK_BYTES, MAX_OFFER_BYTES, Offer, Refusal}
 use crate::config::SnapshotLimits;
 use crate::error::Error;
 
-/// How often a receiver may lose acknowledged bytes before the transfer is aborted. The transfer restarts at a lower offset after
-/// each loss. That brings new acknowledgements, so the stall timeout alone would never end such a loop.
+/// How often a receiver may lose acknowledged bytes, for example by restarting, before the transfer is aborted. After each loss the
+/// same bytes are sent and acknowledged again, which counts as progress. The stall timeout alone would never end such a loop.
 pub const MAX_RESTARTS: u32 = 3;
 
 /// A snapshot that is being sent.
@@ -56,16 +62,16 @@ pub struct SendingSnapshot {
     phase: Phase,
     /// The number of bytes that the receiver has acknowledged.
     acked: u64,
-    /// One past the highest offset that has ever been sent.
-    sent_end: u64,
+    /// The end offset of the furthest chunk sent on any connection. A chunk that starts below it counts as resent.
+    max_sent_offset: u64,
     /// How often the receiver has lost acknowledged bytes.
     restarts: u32,
     /// The number of chunks that were resent since the last call of [`Self::take_resent_chunks`].
     resent_chunks: u64,
     /// When the last acknowledgement arrived, or when the transfer began.
     last_progress: Duration,
-    /// When the last frame arrived from the receiver. This is `Some` only while the receiver verifies the complete file.
-    verifying_heard_at: Option<Duration>,
+    /// `None` until the receiver has acknowledged the whole file, and verifies it. From then on, the time of its last frame.
+    last_heard_while_verifying: Option<Duration>,
     /// Whether the receiver's last response was `Busy`.
     is_receiver_busy: bool,
     /// Whether the event `Started` has been recorded.
@@ -75,14 +81,15 @@ pub struct SendingSnapshot {
     events: Vec<SnapshotSending>,
 }
 
+/// The state of the current connection. The end of the transfer is no phase: `SendingSnapshot::ended` records it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    /// There is no connection.
     Down,
+    /// The offer has been sent, and the receiver has not responded to it yet.
     Offered,
     /// The receiver has accepted the offer. `next` is the offset of the next chunk.
-    Sending {
-        next: u64,
-    },
+    Sending { next: u64 },
 }
 
 /// A pending read of one chunk from the file.
@@ -161,11 +168,11 @@ impl SendingSnapshot {
             },
             phase: Phase::Down,
             acked: 0,
-            sent_end: 0,
+            max_sent_offset: 0,
             restarts: 0,
             resent_chunks: 0,
             last_progress: now,
-            verifying_heard_at: None,
+            last_heard_while_verifying: None,
             is_receiver_busy: false,
             started: false,
             ended: false,
@@ -195,11 +202,12 @@ impl SendingSnapshot {
         let Phase::Sending { next } = self.phase else {
             return None;
         };
-        let left = self.file.bytes() - next;
+        let unsent = self.file.bytes() - next;
         let chunk_bytes = self.limits.chunk_bytes as u64;
-        let window = chunk_bytes * self.limits.window_chunks as u64 - (next - self.acked);
-        let bytes = left.min(chunk_bytes);
-        if self.ended || bytes == 0 || bytes > window {
+        let in_flight = next - self.acked;
+        let window_room = chunk_bytes * self.limits.window_chunks as u64 - in_flight;
+        let bytes = unsent.min(chunk_bytes);
+        if self.ended || bytes == 0 || bytes > window_room {
             return None;
         }
         Some(ChunkRead {
@@ -220,9 +228,9 @@ impl SendingSnapshot {
             return None;
         }
         *next += chunk.bytes as u64;
-        self.resent_chunks += u64::from(chunk.offset < self.sent_end);
-        self.sent_end = self.sent_end.max(*next);
-        self.start();
+        self.resent_chunks += u64::from(chunk.offset < self.max_sent_offset);
+        self.max_sent_offset = self.max_sent_offset.max(*next);
+        self.record_started();
         Some(chunk.frame)
     }
 
@@ -253,7 +261,7 @@ impl SendingSnapshot {
         if self.ended {
             return Ok(());
         }
-        if let Some(heard) = &mut self.verifying_heard_at {
+        if let Some(heard) = &mut self.last_heard_while_verifying {
             *heard = now;
         }
         if frame != Frame::Alive {
@@ -285,7 +293,7 @@ impl SendingSnapshot {
                 self.complete();
                 Ok(())
             }
-            (Frame::Done, Phase::Sending { .. }) if self.verifying_heard_at.is_some() => {
+            (Frame::Done, Phase::Sending { .. }) if self.last_heard_while_verifying.is_some() => {
                 self.complete();
                 Ok(())
             }
@@ -324,7 +332,7 @@ impl SendingSnapshot {
             // The receiver has lost bytes that it had acknowledged.
             self.restarts += 1;
             self.acked = offset;
-            self.verifying_heard_at = None;
+            self.last_heard_while_verifying = None;
             if self.restarts > MAX_RESTARTS {
                 self.abort();
             }
@@ -340,17 +348,17 @@ impl SendingSnapshot {
             self.last_progress = now;
         }
         self.acked = offset;
-        if offset == self.file.bytes() && self.verifying_heard_at.is_none() {
-            self.verifying_heard_at = Some(now);
+        if offset == self.file.bytes() && self.last_heard_while_verifying.is_none() {
+            self.last_heard_while_verifying = Some(now);
         }
     }
 
     /// Returns the time at which the transfer ends unless more bytes are acknowledged.
     ///
-    /// While the receiver verifies the file, it has until the longer `finish_timeout`. It must still send a keepalive within each
-    /// stall timeout.
+    /// A receiver that verifies the file has nothing left to acknowledge. Two other limits then apply: it must finish within
+    /// `finish_timeout`, which is longer than the stall timeout, and it must send a keepalive within each stall timeout.
     pub fn deadline(&self) -> Duration {
-        match self.verifying_heard_at {
+        match self.last_heard_while_verifying {
             None => self.last_progress + self.limits.stall_timeout,
             Some(heard) => {
                 let finish = self.last_progress + self.limits.finish_timeout;
@@ -401,12 +409,12 @@ impl SendingSnapshot {
     }
 
     fn complete(&mut self) {
-        self.start(); // no chunk is sent if the receiver already has the file
+        self.record_started(); // no chunk has recorded it if the receiver already had the file
         self.end(SnapshotSending::Completed);
     }
 
     /// Records the event `Started`, at most once.
-    fn start(&mut self) {
+    fn record_started(&mut self) {
         if !self.started && !self.ended {
             self.started = true;
             self.events.push(SnapshotSending::Started);
@@ -414,10 +422,10 @@ impl SendingSnapshot {
     }
 
     /// Records the final event, unless the transfer has already ended.
-    fn end(&mut self, end: SnapshotSending) {
+    fn end(&mut self, final_event: SnapshotSending) {
         if !self.ended {
             self.ended = true;
-            self.events.push(end);
+            self.events.push(final_event);
         }
     }
 }

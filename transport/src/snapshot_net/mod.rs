@@ -45,8 +45,8 @@ use crate::snapshot::{Ends, Receiver};
 use crate::stream::{Reader, Stream};
 use sends::Sends;
 
-/// The limit on incoming connections, as a multiple of the limit on partial files. It is above 1 because a sender also needs a
-/// connection to learn that the receiver is busy.
+/// The number of connection slots, as a multiple of the limit on partial files. It is above 1 because a sender that finds no room for
+/// its file also needs a connection, to learn that the receiver is busy.
 const CONNECTIONS_PER_PARTIAL: usize = 4;
 
 /// The outgoing and incoming snapshot transfers of a node.
@@ -54,10 +54,10 @@ pub struct Snapshots {
     shared: Arc<Shared>,
     sends: Arc<Sends>,
     receiver: Arc<Receiver>,
-    /// Limits the incoming connections that may transfer a file. Each of them holds one slot.
-    served: Slots,
-    /// Limits the connections that find no slot in `served`, and only get a `Busy` response. Any further one is closed at once.
-    postponed: Slots,
+    /// Limits the incoming connections whose offers are passed to `receiver`. Each of them holds one slot.
+    serving_slots: Slots,
+    /// Limits the connections beyond `serving_slots`, which only get a `Busy` response. Any further one is closed at once.
+    refusing_slots: Slots,
 }
 
 /// The state that all transfers of a node share.
@@ -65,7 +65,7 @@ struct Shared {
     common: Arc<Common>,
     store: Arc<dyn SnapshotStore>,
     /// The origin of [`Self::now`].
-    began: Instant,
+    time_origin: Instant,
     /// The acknowledged bytes and the total bytes of each active outgoing transfer.
     progress: Mutex<BTreeMap<Travelling, (u64, u64)>>,
 }
@@ -73,7 +73,7 @@ struct Shared {
 impl Shared {
     /// Returns the current time for the protocol's logic, which reads no clock itself.
     fn now(&self) -> Duration {
-        self.began.elapsed()
+        self.time_origin.elapsed()
     }
 }
 
@@ -83,25 +83,20 @@ impl Snapshots {
         let limits = &common.config.snapshots;
         let receiver = Receiver::new(Arc::clone(&store), limits);
         let max_partials = limits.parallel_receives;
-        // The first argument limits all connections together, and the second limits those from one peer.
-        let slots = || {
-            Slots::new(
-                CONNECTIONS_PER_PARTIAL * max_partials,
-                (max_partials / 2).max(2),
-            )
-        };
+        let total_connections = CONNECTIONS_PER_PARTIAL * max_partials;
+        let connections_per_peer = (max_partials / 2).max(2);
         let shared = Arc::new(Shared {
             common,
             store,
-            began: Instant::now(),
+            time_origin: Instant::now(),
             progress: Mutex::default(),
         });
         Self {
             sends: Sends::new(Arc::clone(&shared), runtime),
             shared,
             receiver,
-            served: slots(),
-            postponed: slots(),
+            serving_slots: Slots::new(total_connections, connections_per_peer),
+            refusing_slots: Slots::new(total_connections, connections_per_peer),
         }
     }
 
@@ -141,9 +136,9 @@ impl Snapshots {
             incarnation,
             to: self.shared.common.config.node,
         };
-        let error = if let Some(_slot) = self.served.take(node) {
+        let error = if let Some(_slot) = self.serving_slots.take(node) {
             receive::serve(&self.shared, &self.receiver, stream, ends).await
-        } else if let Some(_slot) = self.postponed.take(node) {
+        } else if let Some(_slot) = self.refusing_slots.take(node) {
             receive::refuse(&self.shared, stream).await
         } else {
             Error::Busy
@@ -162,23 +157,23 @@ impl Snapshots {
     }
 }
 
-/// Reads the next frame. Fails with `Error::Silent` if the whole frame does not arrive in `within`.
+/// Reads the next frame. Fails with `Error::Silent` if the whole frame does not arrive within `timeout`.
 async fn next_frame(
     shared: &Shared,
     reader: &mut Reader,
     buffer: &mut BytesMut,
-    within: Duration,
+    timeout: Duration,
 ) -> Result<Frame, Error> {
     let reading = async {
         loop {
             match wire::take(buffer)? {
                 Taken::Frame(frame) => return Ok(frame),
                 Taken::Needs(bytes) => {
-                    fill(reader, buffer, bytes, within, &shared.common.receiving).await?;
+                    fill(reader, buffer, bytes, timeout, &shared.common.receiving).await?;
                 }
             }
         }
     };
-    let result = tokio::time::timeout(within, reading).await;
+    let result = tokio::time::timeout(timeout, reading).await;
     result.unwrap_or(Err(Error::Silent))
 }

@@ -3,8 +3,8 @@
 //! Each connection begins with an *offer*, which describes the file. The peer responds with the offset at which to resume, and the
 //! file follows in chunks. [`SendingSnapshot`] implements this protocol, and this module does its network and disk I/O.
 //!
-//! The engine learns of the transfer's events and outcome through its callback, the *observer*. A value of the engine's type
-//! [`Travelling`] identifies one transfer.
+//! The engine learns of the transfer's start and outcome through its callback, the *observer*. These events have the type
+//! `SnapshotSending`. A [`Travelling`] is the id of one transfer: its group, peer and snapshot index.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ use crate::snapshot::SendingSnapshot;
 use crate::snapshot::rate::RateLimit;
 use crate::stream::{Reader, Stream, Writer};
 
-/// An active transfer. One task polls all its futures.
+/// An active transfer. Its futures run concurrently in one task, and share the mutable fields through mutexes.
 struct Transfer {
     shared: Arc<Shared>,
     rate: Arc<Mutex<RateLimit>>,
@@ -36,8 +36,8 @@ struct Transfer {
     reporter: Mutex<Reporter>,
     /// The protocol's state machine.
     sender: Mutex<SendingSnapshot>,
-    /// Wakes the chunk writer after an acknowledgement, which may allow further chunks in flight.
-    window: Notify,
+    /// Wakes `write_chunks` after each frame from the peer, because an acknowledgement may allow further chunks in flight.
+    frame_received: Notify,
     reachability: Mutex<Reachability>,
 }
 
@@ -50,7 +50,7 @@ impl Drop for Transfer {
     }
 }
 
-/// Whether the peer was reachable at the last attempt.
+/// The peer is `Reachable` from a successful dial until the next failure of a dial or a connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reachability {
     Reachable,
@@ -58,16 +58,17 @@ enum Reachability {
 }
 
 /// The guard of an established connection. Dropping it notifies the observer of how the connection ended.
-struct Connection<'a> {
+struct ConnectionGuard<'a> {
     transfer: &'a Transfer,
     address: &'a PeerAddress,
     /// The final state that the drop reports.
-    end: ConnectionState,
+    final_state: ConnectionState,
 }
 
-impl Drop for Connection<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
-        self.transfer.notify_connection(self.address, self.end);
+        self.transfer
+            .notify_connection(self.address, self.final_state);
     }
 }
 
@@ -81,7 +82,7 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
     } = job;
     let sender = match create_sender(&shared, envelope, reporter.travelling()).await {
         Ok(sender) => sender,
-        Err(end) => return reporter.notify(end),
+        Err(outcome) => return reporter.on_event(outcome),
     };
     let transfer = Transfer {
         shared,
@@ -89,7 +90,7 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
         link,
         reporter: Mutex::new(reporter),
         sender: Mutex::new(sender),
-        window: Notify::new(),
+        frame_received: Notify::new(),
         reachability: Mutex::new(Reachability::Unreachable),
     };
     tokio::select! {
@@ -99,7 +100,9 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
     transfer.forward_events();
 }
 
-/// Opens the snapshot's file, or returns the outcome of the failed transfer. The stall timeout also applies to a hung disk.
+/// Opens the snapshot's file, and creates the state machine that sends it. On failure, returns the outcome to report.
+///
+/// The stall timeout limits the time for opening the file, because the disk may hang.
 async fn create_sender(
     shared: &Arc<Shared>,
     envelope: Envelope,
@@ -108,15 +111,15 @@ async fn create_sender(
     let limits = &shared.common.config.snapshots;
     let opened = tokio::time::timeout(limits.stall_timeout, open(shared, travelling)).await;
     let result = match opened {
+        Err(_timed_out) => Err(Error::Silent),
         Ok(Ok(file)) => SendingSnapshot::new(envelope, file, limits, shared.now()),
-        // A missing file is no cause for a warning: it is deleted if the log advances beyond the snapshot while the transfer is queued.
-        // The outcome `Suspect` makes the engine verify the file.
-        Ok(Err(SnapshotError::NotFound { .. })) => return Err(SnapshotSending::Suspect),
         Ok(Err(error)) => {
-            tracing::warn!(?travelling, %error, "no snapshot to send");
-            return Err(SnapshotSending::Suspect);
+            // A missing file needs no warning: it is deleted if the log advances beyond the snapshot while the transfer is queued.
+            if !matches!(error, SnapshotError::NotFound { .. }) {
+                tracing::warn!(?travelling, %error, "no snapshot to send");
+            }
+            return Err(SnapshotSending::Suspect); // makes the engine verify the file
         }
-        Err(_) => Err(Error::Silent),
     };
     result.map_err(|error| {
         tracing::warn!(?travelling, %error, "cannot send a snapshot");
@@ -139,16 +142,16 @@ impl Transfer {
     /// on to the peer's next address.
     async fn keep_connecting(&self) {
         let mut backoff = self.shared.common.config.backoff();
-        let mut failures = 0;
+        let mut address_index = 0;
         while !self.sender.lock().has_ended() {
-            let before = self.sender.lock().acked();
+            let acked_before = self.sender.lock().acked();
             let addresses = self.link.addresses();
-            let Some(address) = addresses.iter().cycle().nth(failures) else {
-                return self.sender.lock().abort();
+            let Some(address) = addresses.iter().cycle().nth(address_index) else {
+                return self.sender.lock().abort(); // the peer has no address
             };
-            match handshake::connect_for_snapshot(&self.shared.common, self.node(), address).await {
+            match handshake::connect_for_snapshot(&self.shared.common, self.peer(), address).await {
                 Err(error) => {
-                    failures = (failures + 1) % addresses.len();
+                    address_index = (address_index + 1) % addresses.len();
                     self.on_failure(address, &error);
                     self.notify_connection(address, ConnectionState::Failed);
                 }
@@ -162,7 +165,7 @@ impl Transfer {
                     }
                 }
             }
-            if self.sender.lock().acked() > before {
+            if self.sender.lock().acked() > acked_before {
                 backoff.reset();
             }
             backoff.pause().await;
@@ -173,10 +176,10 @@ impl Transfer {
     async fn use_connection(&self, stream: Stream, address: &PeerAddress) -> Result<(), Error> {
         *self.reachability.lock() = Reachability::Reachable;
         self.notify_connection(address, ConnectionState::Established);
-        let mut connection = Connection {
+        let mut guard = ConnectionGuard {
             transfer: self,
             address,
-            end: ConnectionState::Broken,
+            final_state: ConnectionState::Broken,
         };
         let Stream {
             reader,
@@ -194,7 +197,7 @@ impl Transfer {
             error = common.admission.revoked(&common.credentials, self.link.node, &chain) => Err(error),
         };
         if matches!(result, Ok(()) | Err(Error::Busy)) {
-            connection.end = ConnectionState::Closed;
+            guard.final_state = ConnectionState::Closed;
         }
         result
     }
@@ -216,18 +219,18 @@ impl Transfer {
                 .lock()
                 .insert(sender.travelling(), (sender.acked(), sender.bytes()));
             drop(sender);
-            self.window.notify_one();
+            self.frame_received.notify_one();
         }
     }
 
     /// Reads chunks from the file, and sends them within the rate limit. Returns `Ok` only if an unreadable file ends the transfer.
     async fn write_chunks(&self, mut writer: Writer) -> Result<(), Error> {
         let metrics = &self.shared.common.metrics.snapshots;
-        let label = label(self.node());
+        let label = label(self.peer());
         loop {
             let next = self.sender.lock().next_chunk();
             let Some(read) = next else {
-                self.window.notified().await;
+                self.frame_received.notified().await;
                 continue;
             };
             let read = tokio::task::spawn_blocking(move || read.run()).await;
@@ -239,9 +242,8 @@ impl Transfer {
                 }
             };
             let bytes = chunk.bytes();
-            // Times are durations since `shared.began`.
             let send_at = self.rate.lock().reserve(bytes, self.shared.now());
-            tokio::time::sleep_until(self.shared.began + send_at).await;
+            tokio::time::sleep_until(self.shared.time_origin + send_at).await;
             let (frame, resent) = {
                 let mut sender = self.sender.lock();
                 // `leave` marks the chunk as sent. It returns no frame if the chunk's connection or the transfer has ended.
@@ -267,7 +269,7 @@ impl Transfer {
             if self.shared.now() >= deadline {
                 return;
             }
-            tokio::time::sleep_until(self.shared.began + deadline).await;
+            tokio::time::sleep_until(self.shared.time_origin + deadline).await;
         }
     }
 
@@ -280,7 +282,7 @@ impl Transfer {
         self.sender.lock().tick(self.shared.now()); // ends the transfer, because its deadline has passed
     }
 
-    fn node(&self) -> NodeId {
+    fn peer(&self) -> NodeId {
         self.reporter.lock().travelling().to
     }
 
@@ -289,18 +291,18 @@ impl Transfer {
         let events = self.sender.lock().take_events();
         let mut reporter = self.reporter.lock();
         for event in events {
-            reporter.notify(event);
+            reporter.on_event(event);
         }
     }
 
     fn notify_connection(&self, address: &PeerAddress, state: ConnectionState) {
         if let Some(observer) = self.shared.common.observer() {
-            observer.on_connection(self.node(), address, ConnectionKind::Snapshots, state);
+            observer.on_connection(self.peer(), address, ConnectionKind::Snapshots, state);
         }
     }
 
     fn on_failure(&self, address: &PeerAddress, error: &Error) {
-        let node = self.node();
+        let node = self.peer();
         tracing::debug!(%node, %address, %error, "no connection for a snapshot");
         *self.reachability.lock() = Reachability::Unreachable;
         let failures = &self.shared.common.metrics.failures;

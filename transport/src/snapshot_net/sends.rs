@@ -1,9 +1,11 @@
 //! Schedules a node's outgoing snapshots, and reports the start and the outcome of each send to the engine (the *observer*).
 //!
 //! A *send* is the transfer of one snapshot to one peer. Its id has the type `Travelling`, and consists of the group, the peer and
-//! the snapshot's index. A send waits in a queue until one of a limited number of *slots* is free, and then runs.
+//! the snapshot's index. A send waits in a queue until one of a limited number of *slots* is free, and then runs. It is *open*
+//! while it is queued or running.
 //!
 //! The observer receives events of the type `SnapshotSending`. `Started` is the start, and each other variant is an outcome.
+//! A send's [`Reporter`] decides when an event is reported. Its [`EventSink`] calls the observer, and lets only one outcome through.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,17 +37,19 @@ pub struct Sends {
     queue_changed: Notify,
     rate: Arc<Mutex<RateLimit>>,
     /// For each peer, when a send was last aborted because the peer was unreachable. Sends that were queued before that time are
-    /// aborted too. A dead peer may have a thousand queued sends. If each of them held a slot until it timed out, the snapshots
-    /// for other peers would wait for hours.
-    unreachable: Mutex<BTreeMap<NodeId, Duration>>,
+    /// aborted without an attempt.
+    ///
+    /// A dead peer may have a thousand queued sends. If each of them held a slot until it timed out, the snapshots for other peers
+    /// would wait for hours.
+    unreachable_at: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
 /// The sends that are queued or running. A group has at most one for each peer.
 #[derive(Default)]
 struct OpenSends {
     /// Whether the transport has shut down, so that no further send is registered.
-    closed: bool,
-    reports: BTreeMap<(NodeId, GroupId), Arc<Report>>,
+    is_shut_down: bool,
+    sinks: BTreeMap<(NodeId, GroupId), Arc<EventSink>>,
 }
 
 /// A queued send.
@@ -55,39 +59,40 @@ pub struct Job {
     pub link: Arc<Link>,
     pub reporter: Reporter,
     /// When the job was queued.
-    queued: Duration,
+    queued_at: Duration,
 }
 
 /// Reports a send's events. Dropping it reports the outcome, which is `Aborted` unless another one was recorded.
 pub struct Reporter {
     sends: Arc<Sends>,
-    report: Arc<Report>,
+    sink: Arc<EventSink>,
     /// The outcome to report.
-    end: SnapshotSending,
+    outcome: SnapshotSending,
 }
 
-/// The reporting state of one send. The send's [`Reporter`] shares it with [`OpenSends`], so that a shutdown can report an abort.
+/// Passes the events of one send to the observer. The send's [`Reporter`] shares it with [`OpenSends`], so that a shutdown can report
+/// the abort of a send that is still running.
 ///
-/// The lock of `last_event` is held while the observer is notified, so that events stay in order even during such a shutdown.
-struct Report {
+/// The lock of `last_event` is held while the observer is notified, so that the events from these two sources stay in order.
+struct EventSink {
     travelling: Travelling,
     observer: Arc<dyn TransportObserver>,
     metrics: SnapshotMetrics,
     last_event: Mutex<Option<SnapshotSending>>,
 }
 
-impl Report {
+impl EventSink {
     /// Passes an event to the observer and updates the metrics. A repeated start and any event after the outcome are ignored.
-    fn notify(&self, sending: SnapshotSending) {
+    fn notify(&self, event: SnapshotSending) {
         let mut last_event = self.last_event.lock();
         let label = label(self.travelling.to);
-        let outcome_counter = match (*last_event, sending) {
+        let outcome_counter = match (*last_event, event) {
             (None, SnapshotSending::Started) => None,
             (None | Some(SnapshotSending::Started), SnapshotSending::Completed) => {
                 Some(&self.metrics.sends_completed)
             }
+            // `Suspect` is an abort after which the snapshot file may be corrupt.
             (
-                // `Suspect` is an abort after which the snapshot file may be corrupt.
                 None | Some(SnapshotSending::Started),
                 SnapshotSending::Aborted | SnapshotSending::Suspect,
             ) => Some(&self.metrics.sends_aborted),
@@ -96,45 +101,51 @@ impl Report {
             }
             (Some(_), _) => return,
         };
-        *last_event = Some(sending);
+        *last_event = Some(event);
         if let Some(counter) = outcome_counter {
             counter.get_or_create(&label).inc();
             self.metrics.sends_open.get_or_create(&label).dec();
         }
-        self.observer.on_snapshot_sending(self.travelling, sending);
+        self.observer.on_snapshot_sending(self.travelling, event);
     }
 }
 
 impl Reporter {
-    /// Reports `Started` at once, but only records an outcome. The outcome is reported when the reporter is dropped, after the send
-    /// has been unregistered. The group can therefore react to the outcome by queuing its next snapshot for the peer.
-    pub fn notify(&mut self, sending: SnapshotSending) {
-        match sending {
-            SnapshotSending::Started => self.report.notify(sending),
+    /// Reports `Started` at once. An outcome is only stored: the drop first removes the send from [`OpenSends`], and then reports it.
+    /// The group can therefore react to the outcome by queuing its next snapshot for the peer.
+    pub fn on_event(&mut self, event: SnapshotSending) {
+        match event {
+            SnapshotSending::Started => self.sink.notify(event),
             SnapshotSending::Completed
             | SnapshotSending::Aborted
             | SnapshotSending::Postponed
-            | SnapshotSending::Suspect => self.end = sending,
+            | SnapshotSending::Suspect => self.outcome = event,
         }
     }
 
     /// Returns the send's id.
     pub fn travelling(&self) -> Travelling {
-        self.report.travelling
+        self.sink.travelling
+    }
+
+    /// Records that the peer is unreachable, so that the sends already queued for it are aborted without an attempt.
+    pub fn on_unreachable(&self) {
+        let (sends, to) = (&self.sends, self.sink.travelling.to);
+        sends.unreachable_at.lock().insert(to, sends.shared.now());
     }
 }
 
 impl Drop for Reporter {
     fn drop(&mut self) {
-        let Travelling { group, to, .. } = self.report.travelling;
+        let Travelling { group, to, .. } = self.sink.travelling;
         let mut open = self.sends.open.lock();
-        // If this send was postponed because of another one, the entry belongs to that other send, and must stay.
-        let own = |report: &Arc<Report>| Arc::ptr_eq(report, &self.report);
-        if open.reports.get(&(to, group)).is_some_and(own) {
-            open.reports.remove(&(to, group));
+        // A send is not registered if its group already has an open send to the peer. The entry of that earlier send must stay.
+        let is_own = |sink: &Arc<EventSink>| Arc::ptr_eq(sink, &self.sink);
+        if open.sinks.get(&(to, group)).is_some_and(is_own) {
+            open.sinks.remove(&(to, group));
         }
         drop(open);
-        self.report.notify(self.end);
+        self.sink.notify(self.outcome);
     }
 }
 
@@ -150,15 +161,15 @@ impl Sends {
             queue: Mutex::new(queue),
             queue_changed: Notify::new(),
             rate,
-            unreachable: Mutex::default(),
+            unreachable_at: Mutex::default(),
         })
     }
 
     /// Queues a send. Its outcome is `Aborted` if the peer has no address. It is `Postponed`, which tells the engine to retry
     /// later, if the peer's queue is full.
     ///
-    /// A send is also postponed while the same group has another send to the same peer. The receiver keeps only one transfer for
-    /// that group and sender, so the two would evict each other forever.
+    /// A send is also postponed while the same group has an open send to the same peer. The peer keeps only one partly received file
+    /// for each group and sender, so each of the two sends would keep replacing the other's file.
     pub fn send(self: &Arc<Self>, envelope: Envelope, link: Option<Arc<Link>>) {
         let Message::InstallSnapshot { snapshot } = &envelope.message else {
             panic!("send_snapshot is for InstallSnapshot alone");
@@ -171,26 +182,26 @@ impl Sends {
             to: envelope.to,
             index: snapshot.index,
         };
-        let (reporter, is_first) = self.register(travelling, observer);
+        let (reporter, is_registered) = self.register(travelling, observer);
         let link = link.filter(|link| !link.addresses().is_empty());
         let refused = match link {
             None => Some((reporter, SnapshotSending::Aborted)),
-            Some(_) if !is_first => Some((reporter, SnapshotSending::Postponed)),
+            Some(_) if !is_registered => Some((reporter, SnapshotSending::Postponed)),
             Some(link) => {
                 let job = Job {
                     envelope,
                     link,
                     reporter,
-                    queued: self.shared.now(),
+                    queued_at: self.shared.now(),
                 };
-                let full = self.queue.lock().push(travelling.to, job).err();
+                let rejected_job = self.queue.lock().push(travelling.to, job).err();
                 self.queue_changed.notify_one();
-                full.map(|job| (job.reporter, SnapshotSending::Postponed))
+                rejected_job.map(|job| (job.reporter, SnapshotSending::Postponed))
             }
         };
-        if let Some((mut reporter, end)) = refused {
-            tracing::debug!(?travelling, ?end, "a snapshot is not sent");
-            reporter.notify(end);
+        if let Some((mut reporter, outcome)) = refused {
+            tracing::debug!(?travelling, end = ?outcome, "a snapshot is not sent");
+            reporter.on_event(outcome);
             // The outcome is reported from another task, because the caller may hold a lock that the observer needs.
             self.runtime.spawn(async move { drop(reporter) });
         }
@@ -208,7 +219,7 @@ impl Sends {
             .sends_open
             .get_or_create(&label(travelling.to))
             .inc();
-        let report = Arc::new(Report {
+        let sink = Arc::new(EventSink {
             travelling,
             observer,
             metrics,
@@ -216,16 +227,16 @@ impl Sends {
         });
         let mut open = self.open.lock();
         let key = (travelling.to, travelling.group);
-        let is_first = !open.closed && !open.reports.contains_key(&key);
-        if is_first {
-            open.reports.insert(key, Arc::clone(&report));
+        let is_registered = !open.is_shut_down && !open.sinks.contains_key(&key);
+        if is_registered {
+            open.sinks.insert(key, Arc::clone(&sink));
         }
         let reporter = Reporter {
             sends: Arc::clone(self),
-            report,
-            end: SnapshotSending::Aborted,
+            sink,
+            outcome: SnapshotSending::Aborted,
         };
-        (reporter, is_first)
+        (reporter, is_registered)
     }
 
     /// Starts queued sends whenever a slot is free, until the future is dropped.
@@ -237,7 +248,10 @@ impl Sends {
                 while running.try_join_next().is_some() {} // frees the finished tasks
                 continue;
             };
-            let slot = SendSlot(Arc::clone(self), job.envelope.to);
+            let slot = SendSlot {
+                sends: Arc::clone(self),
+                peer: job.envelope.to,
+            };
             if self.was_unreachable_since(&job) {
                 continue; // dropping the job reports `Aborted`
             }
@@ -251,38 +265,33 @@ impl Sends {
 
     /// Whether another send has found the job's peer unreachable since the job was queued.
     fn was_unreachable_since(&self, job: &Job) -> bool {
-        let aborted_at = self.unreachable.lock().get(&job.envelope.to).copied();
-        aborted_at.is_some_and(|aborted_at| job.queued < aborted_at)
+        let aborted_at = self.unreachable_at.lock().get(&job.envelope.to).copied();
+        aborted_at.is_some_and(|aborted_at| job.queued_at < aborted_at)
     }
 
     /// Aborts all queued and active sends.
     pub fn shut_down(&self) {
         let mut open = self.open.lock();
-        open.closed = true;
-        let reports = std::mem::take(&mut open.reports);
+        open.is_shut_down = true;
+        let sinks = std::mem::take(&mut open.sinks);
         drop(open);
         let waiting = self.queue.lock().clear();
         drop(waiting);
-        for report in reports.into_values() {
-            report.notify(SnapshotSending::Aborted);
+        for sink in sinks.into_values() {
+            sink.notify(SnapshotSending::Aborted);
         }
     }
 }
 
 /// The slot of a running send to a peer. Dropping it frees the slot.
-struct SendSlot(Arc<Sends>, NodeId);
+struct SendSlot {
+    sends: Arc<Sends>,
+    peer: NodeId,
+}
 
 impl Drop for SendSlot {
     fn drop(&mut self) {
-        self.0.queue.lock().end(self.1);
-        self.0.queue_changed.notify_one();
-    }
-}
-
-impl Reporter {
-    /// Records that the peer is unreachable, so that the sends already queued for it are aborted without an attempt.
-    pub fn on_unreachable(&self) {
-        let (sends, to) = (&self.sends, self.report.travelling.to);
-        sends.unreachable.lock().insert(to, sends.shared.now());
+        self.sends.queue.lock().end(self.peer);
+        self.sends.queue_changed.notify_one();
     }
 }
