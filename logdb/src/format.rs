@@ -1,8 +1,8 @@
 //! The on-disk format of a segment. No other module encodes or decodes it.
 //!
 //! All Raft groups of a node share one log. A *segment* is one file of that log, and a *batch* is one write to a segment. A batch
-//! has a [`Header`], then the *bodies*, and then the *items*. Each body is a [`Block`], a run of Raft entries with its own checksum.
-//! Each [`Item`] is one change of one group, and may refer to a body.
+//! has a [`Header`], then the *bodies*, and then the *items*. A body is the stored form of a [`Block`], a run of Raft entries with its
+//! own checksum. Each [`Item`] is one change of one group. The nth item that has a block describes the nth body.
 //!
 //! ```text
 //! segment: | batch | batch | … | zeros, or leftovers from an earlier use of the file |
@@ -11,27 +11,26 @@
 //!
 //! header:  offset  field
 //!               0  u32 magic
-//!               4  u32 header checksum
-//!               8  u32 batch checksum
+//!               4  u32 header checksum  covers the header from offset 8 on
+//!               8  u32 batch checksum   covers the header from offset 12 on, and the items
 //!              12  u32 item_count
-//!              16  u64 sequence
+//!              16  u64 sequence         the batch's number in the log
 //!              24  u64 segment id
-//!              32  u64 synced_through
-//!              40  u64 oldest
+//!              32  u64 synced_through   the newest batch that was durable before this one was written
+//!              40  u64 oldest           the oldest segment that the log still needs
 //!              48  u32 bodies_bytes
 //!              52  u32 items_bytes
-//!              56  u64 file_bytes
+//!              56  u64 file_bytes       the length of the segment's file
 //! ```
 //! - All integers are little endian.
-//! - Both checksums are seeded with the log's random id (its *incarnation*) and the segment's id. Each reuse of a file gets a
-//!   higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can imitate
-//!   a batch.
-//! - The header has a checksum of its own. Its lengths are therefore verified before use. Its record of which earlier batches
-//!   were synced is reliable even if the rest of its batch is corrupt.
+//! - Both checksums are seeded with a `Generation`: the log's random id (its *incarnation*) and the segment's id. Each reuse of a
+//!   file gets a higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can
+//!   imitate a batch.
+//! - The header has a checksum of its own. Its lengths are therefore verified before use, and `synced_through` is reliable even if
+//!   the rest of its batch is corrupt.
 //! - Each header records the length of its segment file. The first header thus reveals a truncated file, even if the truncation
 //!   has removed all other evidence of the lost batches.
-//! - The batch checksum covers the header and the items. A block's item repeats the block's own checksum, so the bodies are
-//!   covered without being summed a second time.
+//! - A block's item repeats the block's own checksum. The batch checksum thus protects the bodies without summing them a second time.
 //! - The bodies precede the items, so a block's offset is known while the batch still grows.
 //! - Each batch starts on a page boundary. No write touches a page with acknowledged data, so a torn write cannot damage any.
 //!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#written-bytes`).
@@ -111,7 +110,8 @@ impl Header {
         HEADER_BYTES as u64 + u64::from(self.bodies_bytes) + u64::from(self.items_bytes)
     }
 
-    /// Decodes a misplaced header at the start of `bytes`: one that is valid, but names another segment than `generation` does.
+    /// Decodes the header at the start of `bytes` only if it is valid for another segment of this log than `generation.segment`. Such a
+    /// header is left from an earlier use of the file, or the disk has written it to the wrong place.
     pub(crate) fn decode_misplaced(bytes: &[u8], generation: Generation) -> Option<Self> {
         let segment = SegmentId(Fields(bytes.get(SEGMENT_AT..HEADER_BYTES)?).u64()?);
         let claimed = Generation {
@@ -201,7 +201,7 @@ pub(crate) struct BlockItem {
     pub(crate) first: Index,
     pub(crate) last: Index,
     pub(crate) term: Term,
-    /// The stored length.
+    /// The length of the body on disk, which may be compressed.
     pub(crate) bytes: u32,
     /// The uncompressed length, which equals `bytes` unless the block is compressed.
     pub(crate) block_bytes: u32,
@@ -314,8 +314,9 @@ impl Item {
             Self::HardState(state) => put_hard_state(out, *state),
             Self::Checkpoint(checkpoint) => {
                 put_hard_state(out, checkpoint.hard_state);
-                put_u64(out, checkpoint.compacted.0.0);
-                put_u64(out, checkpoint.compacted.1.0);
+                let (index, term) = checkpoint.compacted;
+                put_u64(out, index.0);
+                put_u64(out, term.0);
                 put_bytes(out, &checkpoint.meta);
             }
         }
@@ -371,7 +372,7 @@ fn put_hard_state(out: &mut Vec<u8>, state: HardState) {
     put_u64(out, state.commit.0);
 }
 
-/// A bounds-checked cursor that decodes fields from the front of a byte slice.
+/// A bounds-checked cursor that decodes fields from the front of a byte slice. Its field holds the bytes that remain.
 pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
 
 impl Fields<'_> {
@@ -417,9 +418,9 @@ impl Fields<'_> {
     fn compressed_block(&mut self) -> Option<BlockItem> {
         let mut block = self.common_block_fields()?;
         block.block_bytes = self.u32()?;
-        let is_block =
+        let has_valid_length =
             (BLOCK_HEADER_BYTES + 1..=MAX_BLOCK_BYTES).contains(&(block.block_bytes as usize));
-        (is_block && block.is_compressed()).then_some(block)
+        (has_valid_length && block.is_compressed()).then_some(block)
     }
 
     /// Decodes the fields that the items of compressed and uncompressed blocks share.
@@ -452,8 +453,9 @@ pub(crate) struct Record {
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) header: Header,
+    /// The decoded items.
     pub(crate) records: Vec<Record>,
-    /// The items as they are stored.
+    /// The same items, still encoded.
     pub(crate) items: Bytes,
 }
 
@@ -492,15 +494,15 @@ impl Batch {
         skipped_offsets: &[u32],
     ) -> Result<Self, Damage> {
         let header = Header::decode(bytes, generation).ok_or(Damage::new("no batch header"))?;
-        let whole = usize::try_from(header.unpadded_bytes()).ok();
-        let Some(content) = whole.and_then(|n| bytes.get(..n)) else {
+        let length = usize::try_from(header.unpadded_bytes()).ok();
+        let Some(content) = length.and_then(|n| bytes.get(..n)) else {
             return Err(Damage::new("batch longer than its segment"));
         };
         let items = content.get(HEADER_BYTES + header.bodies_bytes as usize..);
         let items = items.ok_or(Damage::new("items malformed"))?;
         let records = decode_records(items, &header);
-        let crc = content.get(8..).and_then(|rest| Fields(rest).u32());
-        if crc != Some(batch_crc(content, items, generation)) {
+        let stored_crc = content.get(8..).and_then(|rest| Fields(rest).u32());
+        if stored_crc != Some(batch_crc(content, items, generation)) {
             return Err(Damage {
                 groups: groups_of(records.unwrap_or_default().iter()),
                 ..Damage::new("batch checksum mismatch")
@@ -565,6 +567,7 @@ fn is_body_intact(record: &Record, batch: &Bytes) -> bool {
     let start = record.offset as usize;
     let body = batch.slice(start..start + item.bytes as usize);
     pack::unpack(body, item.block_bytes).is_ok_and(|block| {
+        // The block yields every field of its item, except for the length on disk.
         let found = BlockItem {
             bytes: item.bytes,
             ..BlockItem::of(&block)

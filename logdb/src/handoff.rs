@@ -5,9 +5,9 @@
 //! itself, because a lone append then needs no thread switch.
 //!
 //! ```text
-//! caller: put ─▶ writer free: claim it, write until the batch is durable ─▶ release ─────┐
-//! caller: put ─▶ writer claimed: sleep until its batch is durable                        │ if work remains
-//! thread: sleep ────────────────────────────────────────────── claim the writer ◀────────┘
+//! caller: add work ─▶ writer unclaimed: claim it, write until the batch is durable ─▶ release ─┐
+//! caller: add work ─▶ writer claimed: sleep until the batch is durable                         │ if work remains
+//! thread: sleep ─────────────────────────────────────────────────────── claim the writer ◀─────┘
 //! ```
 //! Invariants:
 //! - At most one thread has claimed the writer, and only that thread releases the claim.
@@ -48,6 +48,15 @@ pub enum Turn {
     Fenced,
 }
 
+/// The reason why the log's thread has stopped sleeping.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WakeReason {
+    /// A batch is pending, or the log is closing.
+    Work,
+    /// No batch has followed the unproven one for `IDLE_TIMEOUT`.
+    IdleTimeout,
+}
+
 /// The state that appending callers share with the writer.
 pub(crate) trait WriteQueue {
     /// Returns the flag that is set while a thread has claimed the writer.
@@ -75,59 +84,63 @@ pub(crate) trait Turns {
 }
 
 /// A [`WriteQueue`] under a lock, with the signals that wake the log's thread and the waiting callers.
-pub(crate) struct Handoff<D> {
-    queue: Mutex<D>,
+pub(crate) struct Handoff<Q> {
+    queue: Mutex<Q>,
     /// Wakes the log's thread.
     wake: Condvar,
     /// Wakes the callers that wait for a batch.
     durable: DurableSignal,
 }
 
-impl<D: WriteQueue> Handoff<D> {
-    /// Creates the handoff for a log whose newest durable batch is `durable`.
-    pub(crate) fn new(queue: D, durable: u64) -> Self {
+impl<Q: WriteQueue> Handoff<Q> {
+    /// Creates the handoff for a log whose newest durable batch is `durable_through`.
+    pub(crate) fn new(queue: Q, durable_through: u64) -> Self {
         Self {
             queue: Mutex::new(queue),
             wake: Condvar::new(),
-            durable: DurableSignal::new(durable),
+            durable: DurableSignal::new(durable_through),
         }
     }
 
-    pub(crate) fn lock(&self) -> Guard<'_, D> {
+    pub(crate) fn lock(&self) -> Guard<'_, Q> {
         lock(&self.queue)
     }
 
-    /// Calls the closure `put`, which adds work to the queue. Does not wait for the write.
-    pub(crate) fn put<E>(&self, put: impl FnOnce(&mut D) -> Result<(), E>) -> Result<(), E> {
+    /// Calls `add_work` with the locked queue, and wakes the log's thread if the writer is unclaimed. Does not wait for the write.
+    pub(crate) fn put<E>(&self, add_work: impl FnOnce(&mut Q) -> Result<(), E>) -> Result<(), E> {
         let mut queue = self.lock();
-        put(&mut queue)?;
-        let is_idle = !*queue.writer_claimed();
+        add_work(&mut queue)?;
+        let is_unclaimed = !*queue.writer_claimed();
         drop(queue);
-        if is_idle {
+        if is_unclaimed {
             self.wake.notify_one();
         }
         Ok(())
     }
 
-    /// Calls the closure `put`, which adds work to the queue and returns the sequence number of its batch. Then waits until that
-    /// batch is durable. The outer error is that of `put`, and the inner one means that the log was fenced first.
+    /// Calls `add_work`, which adds work to the queue and returns the sequence number of its batch. Then waits until that batch is
+    /// durable. The result is one of these:
+    ///
+    /// - `Ok(Ok(()))`: the batch is durable.
+    /// - `Ok(Err(Fenced))`: the work was queued, but the log was fenced before the batch became durable.
+    /// - `Err(error)`: `add_work` has failed, and the call has not waited.
     ///
     /// This thread writes the batch itself if `writer` is given and unclaimed. If `writer` is `None`, another thread must write it.
     pub(crate) fn put_durable<E>(
         &self,
         writer: Option<&Mutex<impl Turns>>,
-        put: impl FnOnce(&mut D) -> Result<u64, E>,
+        add_work: impl FnOnce(&mut Q) -> Result<u64, E>,
     ) -> Result<Result<(), Fenced>, E> {
-        let (sequence, writer) = {
+        let (sequence, claimed_writer) = {
             let mut queue = self.lock();
-            let sequence = put(&mut queue)?;
-            // Claim the writer if it is unclaimed. `writer` remains `Some` only in that case.
-            let writer_claimed = queue.writer_claimed();
-            let writer = writer.filter(|_| !*writer_claimed);
-            *writer_claimed |= writer.is_some();
-            (sequence, writer)
+            let sequence = add_work(&mut queue)?;
+            let is_claimed = queue.writer_claimed();
+            // `claimed_writer` is `Some` only if this thread gets the claim.
+            let claimed_writer = writer.filter(|_| !*is_claimed);
+            *is_claimed |= claimed_writer.is_some();
+            (sequence, claimed_writer)
         };
-        if let Some(writer) = writer {
+        if let Some(writer) = claimed_writer {
             self.write_until_durable(&mut *lock(writer), sequence);
         }
         Ok(self.durable.wait(sequence))
@@ -154,25 +167,24 @@ impl<D: WriteQueue> Handoff<D> {
         }
     }
 
-    /// Puts the log's thread to sleep until it has work and the writer is unclaimed. Returns the locked queue, and whether the only
-    /// work is to prove the newest batch, because the log was idle for [`IDLE_TIMEOUT`].
-    fn sleep(&self) -> (Guard<'_, D>, bool) {
+    /// Puts the log's thread to sleep until it has work and the writer is unclaimed. Returns with the queue locked.
+    fn sleep(&self) -> (Guard<'_, Q>, WakeReason) {
         let mut queue = self.lock();
         loop {
             if !*queue.writer_claimed() && (queue.has_work() || queue.is_closing()) {
-                return (queue, false);
+                return (queue, WakeReason::Work);
             }
             let Some(unproven) = queue.unproven() else {
                 queue = wait(&self.wake, queue);
                 continue;
             };
             *queue.idle_timer_armed() = true;
-            let (woken, timed_out) = wait_timeout(&self.wake, &self.queue, queue, IDLE_TIMEOUT);
-            queue = woken;
+            let (relocked, timed_out) = wait_timeout(&self.wake, &self.queue, queue, IDLE_TIMEOUT);
+            queue = relocked;
             *queue.idle_timer_armed() = false;
             let is_idle = !*queue.writer_claimed() && !queue.has_work() && !queue.is_closing();
             if timed_out && is_idle && queue.unproven() == Some(unproven) {
-                return (queue, true);
+                return (queue, WakeReason::IdleTimeout);
             }
         }
     }
@@ -181,22 +193,22 @@ impl<D: WriteQueue> Handoff<D> {
     pub(crate) fn run(&self, writer: &Mutex<impl Turns>) {
         loop {
             // `is_closing` is read before the writer runs. If it is set, no more appends can arrive, so `Turn::Idle` is final.
-            let (is_closing, is_idle) = {
-                let (mut queue, is_idle) = self.sleep();
+            let (is_closing, reason) = {
+                let (mut queue, reason) = self.sleep();
                 *queue.writer_claimed() = true;
-                (queue.is_closing(), is_idle)
+                (queue.is_closing(), reason)
             };
-            if is_idle {
+            if reason == WakeReason::IdleTimeout {
                 lock(writer).on_idle();
             }
             // Write batches until a turn has another outcome than `Worked`.
-            let turn = {
+            let last_turn = {
                 let mut writer = lock(writer);
                 let turns = std::iter::repeat_with(|| writer.turn());
                 let mut remaining = turns.skip_while(|turn| *turn == Turn::Worked);
-                remaining.next().expect("it goes on for ever")
+                remaining.next().expect("the iterator is endless")
             };
-            match turn {
+            match last_turn {
                 Turn::Fenced => return,
                 Turn::Full if is_closing => return self.durable.fence(), // fails the pending appends
                 Turn::Idle if is_closing => return lock(writer).finish(),
@@ -222,9 +234,9 @@ impl<D: WriteQueue> Handoff<D> {
         self.durable.fence();
     }
 
-    /// Calls `close`, which must stop further appends, and wakes the log's thread. That thread exits when the queue is drained.
-    pub(crate) fn close(&self, close: impl FnOnce(&mut D)) {
-        close(&mut self.lock());
+    /// Calls `refuse_appends` with the locked queue, and wakes the log's thread. That thread exits when the queue is drained.
+    pub(crate) fn close(&self, refuse_appends: impl FnOnce(&mut Q)) {
+        refuse_appends(&mut self.lock());
         self.wake.notify_all();
     }
 }

@@ -60,14 +60,16 @@ pub(crate) struct Span {
     pub(crate) at: Position,
 }
 
-/// The location of the live item for one part of a group's small state, or `None` if there is no such item. The value is the
-/// sequence number of the item's batch plus one, so that the option fits into a word.
+/// The batch that holds the live item for one part of a group's small state.
 #[derive(Debug, Clone, Copy, Default)]
-struct LiveItem(Option<NonZeroU64>);
+struct LiveItem {
+    /// The batch's sequence number plus one, so that the option fits into a word. `None` if that part was never set.
+    sequence_plus_one: Option<NonZeroU64>,
+}
 
 impl LiveItem {
     fn sequence(self) -> Option<u64> {
-        self.0.map(|stored| stored.get() - 1)
+        self.sequence_plus_one.map(|value| value.get() - 1)
     }
 
     /// Marks the item as dead, and subtracts its `bytes` from its segment's live bytes.
@@ -77,18 +79,18 @@ impl LiveItem {
         }
     }
 
-    /// Records that batch `sequence` supersedes the item with a new one of the same size.
+    /// Releases the current item, if any, and counts a new one in batch `sequence`. Both must have the size `bytes`.
     fn replace(&mut self, bytes: u64, sequence: u64, table: &mut SegmentTable) {
         self.release(bytes, sequence, table);
         table.add_live(sequence, bytes);
-        self.0 = NonZeroU64::new(sequence + 1);
+        self.sequence_plus_one = NonZeroU64::new(sequence + 1);
     }
 }
 
 /// The index of one group.
 #[derive(Debug, Default)]
 pub(crate) struct Group {
-    /// The current small state. `state.compacted` is the compaction point, as (index, term).
+    /// The current small state.
     pub(crate) state: Checkpoint,
     // The locations of the three parts of the small state.
     meta_at: LiveItem,
@@ -99,13 +101,21 @@ pub(crate) struct Group {
     entry_bytes: u64,
     /// The newest batch that holds a dead block of the group, or 0 if there is none.
     newest_dead_batch: u64,
-    /// The last compacted entry whose whole block is dead. Its disk space is reclaimed when `newest_dead_batch` is freed.
+    /// The last compacted entry that shares no block with a live entry. The entries up to it take no disk space once
+    /// `newest_dead_batch` is freed.
     last_dead_entry: LogIndex,
 }
 
 impl Group {
+    /// Returns the index of the last compacted entry.
+    pub(crate) fn compacted_index(&self) -> LogIndex {
+        let (index, _term) = self.state.compacted;
+        index
+    }
+
+    /// Returns the index of the last entry, or of the last compacted one if no entry is stored.
     pub(crate) fn last(&self) -> LogIndex {
-        self.spans.back().map_or(self.state.compacted.0, |s| s.last)
+        self.spans.back().map_or(self.compacted_index(), |s| s.last)
     }
 
     pub(crate) fn entry_bytes(&self) -> u64 {
@@ -122,23 +132,24 @@ impl Group {
         self.spans.iter().skip(start)
     }
 
-    /// Returns the live bytes of the spans that end within `first..=last`. If those are the majority, it is faster to subtract the
-    /// other spans from the total.
+    /// Returns the live bytes of the spans that end within `first..=last`.
     pub(crate) fn bytes_between(&self, first: LogIndex, last: LogIndex) -> u64 {
         let start = self.spans.partition_point(|s| s.last < first);
         let end = self.spans.partition_point(|s| s.last <= last).max(start);
         if end - start <= self.spans.len() / 2 {
             return self.spans.range(start..end).map(span_bytes).sum();
         }
+        // Most spans are in the range, so it is faster to subtract the others from the total.
         let others = self.spans.range(..start).chain(self.spans.range(end..));
         self.entry_bytes - others.map(span_bytes).sum::<u64>()
     }
 
     /// Returns the term of a stored entry or of the last compacted one, and zero for any other index.
     pub(crate) fn term_of(&self, index: LogIndex) -> Term {
+        let (compacted_index, compacted_term) = self.state.compacted;
         match self.spans_from(index).next() {
             Some(span) if span.first <= index => span.term,
-            _ if index == self.state.compacted.0 => self.state.compacted.1,
+            _ if index == compacted_index => compacted_term,
             _ => Term::ZERO,
         }
     }
@@ -156,16 +167,18 @@ impl Group {
     /// The result is false if the group has no metadata or no hard state.
     pub(crate) fn is_newer_than(&self, sequence: u64) -> bool {
         let is_newer = |item: LiveItem| item.sequence().is_some_and(|at| at > sequence);
-        let has_no_older_compaction =
-            is_newer(self.compacted_at) || self.compacted_at.sequence().is_none();
-        let has_newer_state = is_newer(self.meta_at) && is_newer(self.hard_state_at);
-        let mut spans = self.spans.iter();
-        has_newer_state && has_no_older_compaction && spans.all(|s| s.at.sequence > sequence)
+        // Unlike the other two parts, the compaction point may be absent.
+        let is_compaction_point_newer =
+            self.compacted_at.sequence().is_none() || is_newer(self.compacted_at);
+        is_newer(self.meta_at)
+            && is_newer(self.hard_state_at)
+            && is_compaction_point_newer
+            && self.spans.iter().all(|span| span.at.sequence > sequence)
     }
 
     /// Returns the first entry that is missing between the stored ones.
     pub(crate) fn gap(&self) -> Option<LogIndex> {
-        let mut next = self.state.compacted.0.next();
+        let mut next = self.compacted_index().next();
         for span in &self.spans {
             if span.first != next {
                 return Some(next);
@@ -202,6 +215,7 @@ impl Group {
     }
 
     fn set_meta(&mut self, meta: &[u8], sequence: u64, table: &mut SegmentTable) {
+        // The size may change, so the old item is released separately.
         self.meta_at.release(self.meta_bytes(), sequence, table);
         self.state.meta = meta.into();
         self.meta_at.replace(self.meta_bytes(), sequence, table);
@@ -215,12 +229,12 @@ impl Group {
         superseded_by: u64,
         table: &mut SegmentTable,
     ) {
-        if index > self.state.compacted.0 {
+        if index > self.compacted_index() {
             self.state.compacted = (index, term);
         }
         while self.spans.front().is_some_and(|s| s.last <= index) {
             let span = self.spans.pop_front().expect("there is a front");
-            self.release(&span, superseded_by, table);
+            self.release_span(&span, superseded_by, table);
             self.last_dead_entry = span.last;
         }
         if self.spans.len() < self.spans.capacity() / 4 {
@@ -229,12 +243,13 @@ impl Group {
         match self.spans.front_mut() {
             // A partly compacted block stays on disk as a whole, so `last_dead_entry` does not advance.
             Some(front) => front.first = front.first.max(index.next()),
-            None => self.last_dead_entry = self.state.compacted.0,
+            // No live entry remains, so all compacted entries are dead.
+            None => self.last_dead_entry = self.compacted_index(),
         }
     }
 
     /// Accounts for a span that has been removed from the list, and is now dead.
-    fn release(&mut self, span: &Span, superseded_by: u64, table: &mut SegmentTable) {
+    fn release_span(&mut self, span: &Span, superseded_by: u64, table: &mut SegmentTable) {
         self.newest_dead_batch = self.newest_dead_batch.max(span.at.sequence);
         self.entry_bytes -= span_bytes(span);
         table.remove_live(span.at.sequence, span_bytes(span), superseded_by);
@@ -243,7 +258,7 @@ impl Group {
     fn truncate_from(&mut self, index: LogIndex, superseded_by: u64, table: &mut SegmentTable) {
         while self.spans.back().is_some_and(|s| s.first >= index) {
             let span = self.spans.pop_back().expect("there is a back");
-            self.release(&span, superseded_by, table);
+            self.release_span(&span, superseded_by, table);
         }
         if let Some(back) = self.spans.back_mut() {
             back.last = back.last.min(index.prev());
@@ -263,12 +278,13 @@ impl Group {
         let start = self.spans.partition_point(|s| s.last < span.first);
         while self.spans.get(start).is_some_and(|s| s.first <= span.last) {
             let old = self.spans.remove(start).expect("it is there");
-            self.release(&old, superseded_by, table);
+            self.release_span(&old, superseded_by, table);
         }
         table.add_live(span.at.sequence, span_bytes(&span));
         self.spans.insert(start, span);
     }
 
+    /// Marks all of the group's items as dead.
     fn release_all(&mut self, superseded_by: u64, table: &mut SegmentTable) {
         self.truncate_from(LogIndex::ZERO, superseded_by, table);
         self.meta_at
@@ -278,6 +294,7 @@ impl Group {
     }
 }
 
+/// Returns the live bytes that a span accounts for: its item and its whole block.
 fn span_bytes(span: &Span) -> u64 {
     ITEM_BYTES + u64::from(span.at.bytes)
 }
@@ -303,15 +320,15 @@ impl Index {
     pub(crate) fn prefetch(&self, writes: &[GroupWrite], nth: usize) {
         /// The number of groups that are looked up in a row, so that their cache misses overlap.
         const LOOKAHEAD_GROUPS: usize = 8;
-        let at = |distance: usize| self.group(writes.get(nth + distance)?.group);
+        let group_ahead = |distance: usize| self.group(writes.get(nth + distance)?.group);
         // Once in each run of `LOOKAHEAD_GROUPS` writes, the groups of the following run are prefetched.
         if nth.is_multiple_of(LOOKAHEAD_GROUPS) {
             (LOOKAHEAD_GROUPS..2 * LOOKAHEAD_GROUPS)
-                .filter_map(at)
+                .filter_map(group_ahead)
                 .for_each(prefetch::value);
         }
         // The group of the write three places ahead is cached by now, so its span can be located cheaply.
-        if let Some(span) = at(3).and_then(|group| group.spans.back()) {
+        if let Some(span) = group_ahead(3).and_then(|group| group.spans.back()) {
             prefetch::value(span);
         }
         prefetch::blocks(|distance| Some(&writes.get(nth + distance)?.blocks));
@@ -373,7 +390,8 @@ impl Index {
                 group.compacted_at.replace(ITEM_BYTES, sequence, table);
             }
         }
-        // More compacted entries are now dead. The engine is notified once their batches have been freed.
+        // If more compacted entries have become dead, the engine must be notified once their batches are freed. A group that has never
+        // had a dead block has no space to reclaim.
         if group.last_dead_entry > previous_last_dead_entry && group.newest_dead_batch > 0 {
             self.reclaiming
                 .add(id, group.last_dead_entry, group.newest_dead_batch, sequence);
@@ -414,7 +432,7 @@ fn stored_group(id: GroupId, group: &Group) -> StoredGroup {
     let mut terms: Vec<(LogIndex, LogIndex, Term)> = Vec::new();
     for span in &group.spans {
         match terms.last_mut() {
-            Some(run) if run.2 == span.term => run.1 = span.last,
+            Some((_, last, term)) if *term == span.term => *last = span.last,
             _ => terms.push((span.first, span.last, span.term)),
         }
     }

@@ -144,7 +144,7 @@ pub struct LogDb {
     /// The directory's lock, which [`LogDb::close`] releases after the last write. Each live memory map holds it too.
     lock: Mutex<Option<Arc<DirectoryLock>>>,
     /// The segments that recovery skipped after a crash, because they have index files. A third thread, `log-scrub`, verifies them.
-    unread: Vec<SegmentId>,
+    unverified: Vec<SegmentId>,
 }
 
 impl LogDb {
@@ -169,11 +169,11 @@ impl LogDb {
         let (dir, identity) = (options.dir.clone(), options.identity);
         // The incarnation is a random id by which peers recognize this directory. An empty log gets a new one instead of the stored
         // one, because the log may have lost votes that were cast under the stored id.
-        let renew = |incarnation| match origin {
+        let incarnation_if_empty = |incarnation| match origin {
             IncarnationOrigin::Generated => Ok(incarnation),
             IncarnationOrigin::Stored => directory::renew(&dir, identity),
         };
-        let (mut log, writer) = Self::recover(disk, incarnation, renew, options)?;
+        let (mut log, writer) = Self::recover(disk, incarnation, incarnation_if_empty, options)?;
         let lock = Arc::new(lock);
         log.shared
             .state
@@ -188,19 +188,19 @@ impl LogDb {
             let thread = std::thread::Builder::new().name(name.to_owned());
             thread.spawn(work).map_err(Error::io("starting a thread"))
         };
-        let writer = {
+        let writer_thread = {
             let shared = Arc::clone(&shared);
             spawn("log-writer", Box::new(move || shared.state.run(&writer)))?
         };
-        log.threads.lock().push(writer);
-        let background = {
+        log.threads.lock().push(writer_thread);
+        let background_thread = {
             let background = Arc::clone(&log.background);
             spawn("log-background", Box::new(move || background.lock().run()))?
         };
-        log.threads.lock().push(background);
-        let unread = std::mem::take(&mut log.unread);
-        if !unread.is_empty() {
-            let work = Box::new(move || scrub::run(&shared, &unread));
+        log.threads.lock().push(background_thread);
+        let unverified = std::mem::take(&mut log.unverified);
+        if !unverified.is_empty() {
+            let work = Box::new(move || scrub::run(&shared, &unverified));
             log.threads.lock().push(spawn("log-scrub", work)?);
         }
         Ok(Arc::new(log))
@@ -220,11 +220,11 @@ impl LogDb {
         Ok((Arc::new(log), writer))
     }
 
-    /// Recovers the log on `disk`. `incarnation` is the directory's random id. If the log is empty, `renew(incarnation)` replaces it.
+    /// Recovers the log on `disk`. `incarnation` is the directory's random id. An empty log uses `incarnation_if_empty(incarnation)`.
     fn recover(
         disk: Arc<dyn Disk>,
         incarnation: u64,
-        renew: impl FnOnce(u64) -> Result<u64, Error>,
+        incarnation_if_empty: impl FnOnce(u64) -> Result<u64, Error>,
         mut options: Options,
     ) -> Result<(Self, Writer), Error> {
         options.validate()?;
@@ -241,7 +241,7 @@ impl LogDb {
         // A log that an operator has repaired does not count as empty, even if it has no batch.
         let is_empty = scan.last_sequence == 0 && scan.repairs.list.is_empty();
         let incarnation = if is_empty {
-            renew(incarnation)?
+            incarnation_if_empty(incarnation)?
         } else {
             incarnation
         };
@@ -249,8 +249,8 @@ impl LogDb {
             state,
             reserve,
             index_file,
-            unread,
-        } = prepare(scan, disk, incarnation, &options)?;
+            unverified,
+        } = make_writable(scan, disk, incarnation, &options)?;
         let durable = state.durable;
         let shared = Arc::new(Shared {
             state: Handoff::new(state, durable),
@@ -270,7 +270,7 @@ impl LogDb {
             background: Arc::new(Mutex::new(Background::new(Arc::clone(&shared)))),
             threads: Mutex::new(Vec::new()),
             lock: Mutex::new(None),
-            unread,
+            unverified,
         };
         Ok((log, Writer::new(shared, index_file)))
     }
@@ -290,13 +290,14 @@ impl LogDb {
             ..
         } = self.shared.options;
         let packed = pack::pack(writes, compression);
-        let state = &self.shared.state;
-        // The closure adds the writes to the pending batch. `put_durable` then waits until that batch is durable.
-        let waited = state.put_durable(self.writer.as_deref(), |state| {
+        let handoff = &self.shared.state;
+        // The closure adds the writes to the pending batch. `put_durable` then waits until that batch is durable, and `outcome`
+        // is the result of that wait.
+        let outcome = handoff.put_durable(self.writer.as_deref(), |state| {
             state.check_open()?;
             Ok::<_, LogError>(state.append_waiting(writes, packed, batch_bytes))
         })?;
-        waited.map_err(|Fenced| state.lock().closed_error())
+        outcome.map_err(|Fenced| handoff.lock().closed_error())
     }
 
     /// Returns the incarnation: the random id that the directory got at its creation. A wiped node that returns under its old
@@ -316,10 +317,10 @@ impl LogDb {
     pub fn sizes(&self) -> Vec<(GroupId, u64, u64)> {
         let state = self.shared.state.lock();
         let groups = state.index.groups_from(GroupId(0));
-        let entries =
-            |group: &index::Group| group.last().0.saturating_sub(group.state.compacted.0.0);
+        let entry_count =
+            |group: &index::Group| group.last().0.saturating_sub(group.compacted_index().0);
         groups
-            .map(|(id, group)| (id, entries(group), group.entry_bytes()))
+            .map(|(id, group)| (id, entry_count(group), group.entry_bytes()))
             .collect()
     }
 
@@ -390,20 +391,20 @@ struct Recovered {
     state: State,
     /// The pool of files for future segments.
     reserve: Reserve,
-    /// The index file of the active segment, so far only in memory.
+    /// The index file of the active segment, so far only in memory. It may be `None` in a repaired log, whose scan builds none.
     index_file: Option<IndexFile>,
     /// The segments whose blocks have not been verified since the crash.
-    unread: Vec<SegmentId>,
+    unverified: Vec<SegmentId>,
 }
 
 /// Prepares a scanned directory for writes: zeroes the torn tail, and selects the active segment and the files to use next.
-fn prepare(
+fn make_writable(
     mut scan: Scan,
     disk: Arc<dyn Disk>,
     incarnation: u64,
     options: &Options,
 ) -> Result<Recovered, Error> {
-    let spares = clean_up(&disk, options)?;
+    let spares = clean_up_and_find_spares(&disk, options)?;
     // The segments that the log no longer needs, with their lengths. The length decides whether a file can be reused as a spare.
     let mut dead = Vec::new();
     for id in scan.dead {
@@ -412,60 +413,65 @@ fn prepare(
     }
     scan.table.read_from(Arc::clone(&disk));
     let active = scan.table.iter().last();
-    let is_new = active.is_none();
-    let is_empty = active.is_none_or(|active| active.batches() == 0);
-    let wanted = active.map_or(scan.oldest, |active| active.id.next());
+    let is_new_log = active.is_none();
+    let is_active_empty = active.is_none_or(|active| active.batches() == 0);
+    let next_id = active.map_or(scan.oldest, |active| active.id.next());
     let mut existing = ExistingFiles {
         spares,
-        ready: None,
-        indexed: prune_index_files(&scan.index_files, &*disk)?,
+        prepared: None,
+        indexed: prune_index_files(&scan.indexed_segments, &*disk)?,
     };
     // Deletes the record of earlier repairs, if they are all obsolete.
     scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
     if let Some(active) = active {
-        // `is_closed` means that the log was shut down cleanly, so that its tail cannot be torn.
-        if !scan.is_closed {
+        // Only a crash can leave a torn tail.
+        if !scan.is_clean_shutdown {
             let file = scan.table.active_file();
             recover::zero_range(file.as_ref(), active.end, active.file_bytes)?;
         }
         let file = disk.open_durable(&active.id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
         scan.table.reopen_active(file);
-        existing.ready = take_prepared(&scan.empty, &disk)?;
+        existing.prepared = reopen_prepared(&scan.empty, &disk)?;
         // The sync makes the file names of an earlier process durable before this one relies on them. It also makes the deletion
         // of the active segment's index file durable before that segment is written.
         disk.sync_dir()
             .map_err(Error::io("syncing the log directory"))?;
     }
-    let reserve = Reserve::new(disk, incarnation, options, existing, wanted);
-    // The last element belongs to the active segment. `is_stored` means that recovery has read the index file instead of the segment.
-    // After a crash, that applies to the active segment only if it was full, and is active again because its successor has no valid
-    // batch.
-    let active = scan.index_files.pop();
-    let is_active_unread = active.as_ref().is_some_and(|a| a.is_stored) && !scan.is_closed;
-    let index_file = active.map(|active| active.index_file);
-    let index_file = index_file.or(is_empty.then(IndexFile::default));
-    if is_new {
+    let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
+    // The last indexed segment is the active one. After a crash, its index file is on disk only in this case:
+    // 1. The segment became full, and its index file was written.
+    // 2. The node crashed before the next segment had a valid batch.
+    // 3. Recovery has read the index file instead of the full segment, and has made that segment active again.
+    let active_indexed = scan.indexed_segments.pop();
+    let is_active_unverified = active_indexed
+        .as_ref()
+        .is_some_and(|indexed| indexed.is_on_disk)
+        && !scan.is_clean_shutdown;
+    let index_file = active_indexed.map(|indexed| indexed.index_file);
+    let index_file = index_file.or(is_active_empty.then(IndexFile::default));
+    if is_new_log {
         let first = reserve
             .take_next(0)
             .map_err(Error::io("creating a segment"))?;
         let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
         scan.table.push(segment);
     }
-    // A sealed segment without a stored index file gets one. After a crash, a segment with one is verified later, in the background.
-    let mut unread = Vec::new();
-    for sealed in scan.index_files {
+    // A sealed segment whose index file is not on disk gets one. Recovery has not read the other sealed segments, so after a crash
+    // they are verified later, in the background.
+    let mut unverified = Vec::new();
+    for sealed in scan.indexed_segments {
         let file_bytes = scan.table.file_bytes(sealed.segment);
-        match (sealed.is_stored, file_bytes) {
+        match (sealed.is_on_disk, file_bytes) {
             (false, Some(bytes)) => {
                 reserve.queue_index_file(sealed.segment, bytes, sealed.index_file, Ending::Sealed);
             }
-            (true, _) if !scan.is_closed => unread.push(sealed.segment),
+            (true, _) if !scan.is_clean_shutdown => unverified.push(sealed.segment),
             _ => {}
         }
     }
-    if is_active_unread {
-        unread.extend(scan.table.iter().last().map(|active| active.id));
+    if is_active_unverified {
+        unverified.extend(scan.table.iter().last().map(|active| active.id));
     }
     for (id, bytes) in dead {
         reserve.retire(id, bytes, Reuse::Allowed);
@@ -476,18 +482,19 @@ fn prepare(
         state,
         reserve,
         index_file,
-        unread,
+        unverified,
     })
 }
 
 /// Deletes the active segment's index file, and each index file that recovery did not use. Returns the segments that keep theirs.
+/// Error texts call an index file an *outline*.
 fn prune_index_files(
-    known: &[IndexedSegment],
+    segments: &[IndexedSegment],
     disk: &dyn Disk,
 ) -> Result<BTreeSet<SegmentId>, Error> {
-    // The last segment in `known` is the active one.
-    let sealed = known.iter().rev().skip(1);
-    let kept: BTreeSet<_> = sealed.filter(|o| o.is_stored).map(|o| o.segment).collect();
+    // The last of `segments` is the active one.
+    let sealed = segments.iter().rev().skip(1);
+    let kept: BTreeSet<_> = sealed.filter(|s| s.is_on_disk).map(|s| s.segment).collect();
     let names = disk.list().map_err(Error::io("listing segments"))?;
     for name in names {
         if index_file::segment_of(&name).is_some_and(|id| !kept.contains(&id)) {
@@ -499,7 +506,7 @@ fn prune_index_files(
 }
 
 /// Deletes partly created files, and returns the names of the usable spares, which are preallocated files for future segments.
-fn clean_up(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
+fn clean_up_and_find_spares(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
     let names = disk.list().map_err(Error::io("listing segments"))?;
     for name in names.iter().filter(|name| reserve::is_half_made(name)) {
         disk.remove(name)
@@ -513,7 +520,7 @@ fn clean_up(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Erro
 
 /// Reopens the next segment, if an earlier process has prepared one. Zeroes its first page, the only one that can hold the header
 /// of a torn batch.
-fn take_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Prepared>, Error> {
+fn reopen_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Prepared>, Error> {
     let Some(id) = empty.first().copied() else {
         return Ok(None);
     };
@@ -594,7 +601,8 @@ impl Log for LogDb {
         }
     }
 
-    /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk.
+    /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk. The "reserve" in this
+    /// method's name is the free disk space that ordinary entries must leave, not the pool of files in `shared.reserve`.
     fn has_reserve(&self) -> bool {
         self.shared.reserve.has_space_for(Priority::Control)
     }

@@ -3,29 +3,36 @@
 //! All groups share one log, which is a sequence of numbered batches in segment files. Only the oldest segment is ever freed, so
 //! compacting a group's entries does not free their space at once. A compaction is reported when both of these conditions hold:
 //!
-//! - The newest batch that holds any of its entries has been freed.
-//! - The batch that records the compaction is durable. This condition can be the later one, if a truncation made the entries
-//!   obsolete long before the compaction.
+//! 1. The newest batch that holds any of the compacted entries has been freed.
+//! 2. The batch that records the compaction is durable.
+//!
+//! The first condition normally implies the second, because a segment is freed only after the batches that discard its entries
+//! are durable. The exception arises when a truncation, and not the compaction, has discarded the entries:
+//!
+//! 1. A truncation discards a group's only entries, which are in batch 10.
+//! 2. The segment of batch 10 is freed.
+//! 3. The group compacts its log up to a later index. Batch 24 records that compaction, and is not durable yet.
+//! 4. The space is already free, but the report must wait for batch 24, because a crash could still undo the compaction.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use multiraft_engine::types::{GroupId, Index};
 
 /// The maximum number of a group's compactions that are tracked separately. Later ones are merged into the newest.
-const MAX_WAITING: usize = 8;
+const MAX_PENDING: usize = 8;
 
 /// A compaction that has not been reported yet.
 #[derive(Debug)]
 struct PendingCompaction {
     /// The sequence number of the newest batch that holds any of the compacted entries.
-    batch: u64,
+    entries_in: u64,
     /// The sequence number of the batch that records the compaction.
-    superseded_by: u64,
+    recorded_in: u64,
     /// The index of the last compacted entry.
-    last: Index,
+    last_entry: Index,
 }
 
-/// The compactions of each group whose space is not reclaimed yet, oldest first.
+/// The compactions of each group that have not been reported yet, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaiming {
     groups: BTreeMap<GroupId, VecDeque<PendingCompaction>>,
@@ -35,21 +42,27 @@ pub(crate) struct Reclaiming {
 }
 
 impl Reclaiming {
-    /// Records a compaction of a group's entries up to `last`. `batch` is the newest batch that holds any of them, and
-    /// `superseded_by` is the batch that records the compaction. For one group, none of these values decreases from call to call.
-    pub(crate) fn add(&mut self, group: GroupId, last: Index, batch: u64, superseded_by: u64) {
-        let waiting = self.groups.entry(group).or_default();
-        let is_full = waiting.len() == MAX_WAITING;
+    /// Adds a compaction of a group's entries up to `last_entry`. `entries_in` is the newest batch that holds any of them, and
+    /// `recorded_in` is the batch that records the compaction. For one group, none of these values decreases from call to call.
+    pub(crate) fn add(
+        &mut self,
+        group: GroupId,
+        last_entry: Index,
+        entries_in: u64,
+        recorded_in: u64,
+    ) {
+        let pending = self.groups.entry(group).or_default();
+        let is_full = pending.len() == MAX_PENDING;
         let new = PendingCompaction {
-            batch,
-            superseded_by,
-            last,
+            entries_in,
+            recorded_in,
+            last_entry,
         };
-        // The new compaction covers all earlier ones, so it can replace the newest. It does so if both wait for the same batch, or if
-        // the queue is full.
-        match waiting.back_mut().filter(|w| is_full || w.batch == batch) {
-            Some(newest) => *newest = new,
-            None => waiting.push_back(new),
+        // The new compaction covers all earlier ones, so it can replace the newest. It does so if both wait for the same batch to be
+        // freed, or if the queue is full.
+        match pending.back_mut() {
+            Some(newest) if is_full || newest.entries_in == entries_in => *newest = new,
+            _ => pending.push_back(new),
         }
     }
 
@@ -58,19 +71,26 @@ impl Reclaiming {
         self.groups.remove(&group);
     }
 
-    /// Removes the compactions that can be reported, and returns the last reclaimed entry of each group. `first` is the oldest
-    /// batch that has not been freed, and `durable` is the newest durable batch.
-    pub(crate) fn take_before(&mut self, first: u64, durable: u64) -> Vec<(GroupId, Index)> {
+    /// Removes the compactions that can be reported, and returns the last reclaimed entry of each group. `oldest_batch` is the oldest
+    /// batch that has not been freed, and `durable_through` is the newest durable batch.
+    pub(crate) fn take_before(
+        &mut self,
+        oldest_batch: u64,
+        durable_through: u64,
+    ) -> Vec<(GroupId, Index)> {
+        let is_freed = |compaction: &PendingCompaction| compaction.entries_in < oldest_batch;
+        let is_durable = |compaction: &PendingCompaction| compaction.recorded_in <= durable_through;
         let mut reclaimed = Vec::new();
         let mut awaits_durability = false;
-        self.groups.retain(|&group, waiting| {
-            let is_due = |w: &&PendingCompaction| w.batch < first && w.superseded_by <= durable;
-            let due_count = waiting.iter().take_while(is_due).count();
-            awaits_durability |= waiting.get(due_count).is_some_and(|w| w.batch < first);
-            if let Some(newest) = waiting.drain(..due_count).next_back() {
-                reclaimed.push((group, newest.last));
+        self.groups.retain(|&group, pending| {
+            let due = pending.iter().take_while(|c| is_freed(c) && is_durable(c));
+            let due_count = due.count();
+            // If the first remaining compaction has been freed, it lacks only durability.
+            awaits_durability |= pending.get(due_count).is_some_and(is_freed);
+            if let Some(newest) = pending.drain(..due_count).next_back() {
+                reclaimed.push((group, newest.last_entry));
             }
-            !waiting.is_empty()
+            !pending.is_empty()
         });
         self.awaits_durability = awaits_durability;
         reclaimed
@@ -99,7 +119,7 @@ mod tests {
         assert_eq!(take_before(2), both);
         assert_eq!(take_before(2), []);
         assert_eq!(take_before(5), [(GROUP, Index(41))]);
-        // Batch 7 has the last separate compaction. Those of batches 8 to 20 were merged (`MAX_WAITING`).
+        // Batch 7 has the last separate compaction. Those of batches 8 to 20 were merged (`MAX_PENDING`).
         assert_eq!(take_before(20), [(GROUP, Index(71))]);
         assert_eq!(take_before(21), [(GROUP, Index(201))]);
         assert!(reclaiming.groups.is_empty());

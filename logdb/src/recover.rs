@@ -26,8 +26,9 @@
 //! - A segment may have an *index file*, a summary of its batches on disk. Recovery then reads that file instead of the segment.
 //!   After a clean shutdown, the log ends where its last index file ends. Any bytes in later, preallocated segments were never part
 //!   of the log.
-//! - The newest header names the oldest needed segment, but corruption may hide that header. If a segment seems to be missing,
-//!   recovery therefore reads all headers of all segments, and uses the highest segment id that they name. Otherwise:
+//! - Each header names the oldest segment that the log still needs. Recovery normally takes that id from the last batch that it can
+//!   reach. If that segment is missing, corruption may hide newer batches, so recovery takes the highest such id from all valid
+//!   headers. Otherwise:
 //!   1. a page of the active segment becomes corrupt;
 //!   2. the batches before that page require segment 3, which has been freed since;
 //!   3. the error asks the operator to restore that file, and does not mention the corruption.
@@ -69,9 +70,9 @@ pub(crate) struct Scan {
     pub(crate) repairs: Repairs,
     repairs_applied: usize,
     /// Whether the log was shut down cleanly, so that its tail cannot be torn.
-    pub(crate) is_closed: bool,
-    /// The index file of each segment in use, oldest first. The list is empty if the log has repairs.
-    pub(crate) index_files: Vec<IndexedSegment>,
+    pub(crate) is_clean_shutdown: bool,
+    /// The segments in use with their index files, oldest first. The list is empty if the log has repairs.
+    pub(crate) indexed_segments: Vec<IndexedSegment>,
     /// Whether the scan builds an index file for each segment that it has to read.
     builds_index_files: bool,
 }
@@ -80,8 +81,8 @@ pub(crate) struct Scan {
 pub(crate) struct IndexedSegment {
     pub(crate) segment: SegmentId,
     pub(crate) index_file: IndexFile,
-    /// Whether the index file was found on disk, so that the segment itself was not read.
-    pub(crate) is_stored: bool,
+    /// True if the index file was found on disk, so that the segment itself was not read. False if the scan has rebuilt it in memory.
+    pub(crate) is_on_disk: bool,
 }
 
 /// The maximum number of rebuilt index files that are kept in memory until they are written. Older segments get no index file, so
@@ -89,22 +90,19 @@ pub(crate) struct IndexedSegment {
 const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
-    /// Adds the next segment to `index_files`. To save memory, it empties the earlier index files that are already on disk, and
-    /// those beyond [`MAX_UNWRITTEN_INDEX_FILES`].
+    /// Adds the next segment to `indexed_segments`, and drops the contents of earlier index files to save memory.
     fn begin_segment(&mut self, next: IndexedSegment) {
-        if let Some(last) = self.index_files.last_mut()
-            && last.is_stored
+        let segments = &mut self.indexed_segments;
+        // An index file that is already on disk need not be written again.
+        if let Some(previous) = segments.last_mut()
+            && previous.is_on_disk
         {
-            last.index_file = IndexFile::default();
+            previous.index_file = IndexFile::default();
         }
-        if let Some(over_limit) = self
-            .index_files
-            .len()
-            .checked_sub(MAX_UNWRITTEN_INDEX_FILES)
-        {
-            self.index_files[over_limit].index_file = IndexFile::default();
+        if let Some(too_old) = segments.len().checked_sub(MAX_UNWRITTEN_INDEX_FILES) {
+            segments[too_old].index_file = IndexFile::default();
         }
-        self.index_files.push(next);
+        segments.push(next);
     }
 }
 
@@ -129,6 +127,7 @@ pub(crate) enum IndexFileUse {
 struct End {
     segment: SegmentId,
     offset: u64,
+    /// The reason, which may be harmless, such as a full segment. It is reported only if the log should have continued.
     damage: Damage,
 }
 
@@ -190,12 +189,12 @@ impl Scanner<'_> {
     /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
-        // `newest` is the open reader of the last batch's segment. The loop below reuses it.
-        let (mut oldest, mut newest) = self.oldest_needed(&ids, &repairs)?;
-        if !ids.is_empty() && !ids.contains(&oldest.unwrap_or(SegmentId(1))) {
+        // `recorded_oldest` is `None` if the log has no batch and no repair. `last_reader` saves opening one segment twice.
+        let (mut recorded_oldest, mut last_reader) = self.oldest_from_last_batch(&ids, &repairs)?;
+        if !ids.is_empty() && !ids.contains(&recorded_oldest.unwrap_or(SegmentId(1))) {
             // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it.
-            oldest = oldest.max(self.oldest_of_all_headers(&ids)?);
-            newest = None;
+            recorded_oldest = recorded_oldest.max(self.oldest_from_all_headers(&ids)?);
+            last_reader = None;
         }
         let builds_index_files = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
         let mut scan = Scan {
@@ -203,14 +202,14 @@ impl Scanner<'_> {
             index: Index::default(),
             table: SegmentTable::default(),
             last_sequence: 0,
-            oldest: oldest.unwrap_or(SegmentId(1)),
+            oldest: recorded_oldest.unwrap_or(SegmentId(1)),
             is_tail_unproven: false,
             dead: Vec::new(),
             empty: Vec::new(),
             repairs,
             repairs_applied: 0,
-            is_closed: false,
-            index_files: Vec::new(),
+            is_clean_shutdown: false,
+            indexed_segments: Vec::new(),
         };
         let mut end: Option<End> = None;
         let mut expected_id = scan.oldest;
@@ -225,17 +224,17 @@ impl Scanner<'_> {
                 });
             }
             expected_id = id.next();
-            // The segments after a clean shutdown should be unused.
-            if scan.is_closed {
+            // An earlier segment's index file has recorded a clean shutdown, so this segment should be unused.
+            if scan.is_clean_shutdown {
                 if !self.begins_with_header(id)? {
                     scan.empty.push(id);
                     continue;
                 }
-                scan.is_closed = false; // the log continued, although the index file says that it was closed
+                scan.is_clean_shutdown = false; // the log has continued after that shutdown
             }
             let is_first = end.is_none();
             // The index file is used only if its first batch continues the log, and the segment has no batch after the listed ones.
-            if let Some(stored) = self.index_file(id, &scan.repairs)
+            if let Some(stored) = self.load_index_file(id, &scan.repairs)
                 && scan.empty.is_empty()
                 && is_next(&scan, stored.index_file.first_sequence(), is_first)
                 && !self.has_header_at(id, stored.index_file.end())?
@@ -243,37 +242,34 @@ impl Scanner<'_> {
                 end = Some(self.apply_index_file(&mut scan, id, stored)?);
                 continue;
             }
-            let newest = newest.take_if(|newest| newest.generation.segment == id);
-            let reader = newest.map_or_else(|| self.load(id), Ok)?;
-            // The flag is false if this is the first segment, and it has no valid batch.
-            match self.scan_segment(&mut scan, &reader, end)? {
-                (next_end, true) => end = Some(next_end),
-                (last_end, false) if is_first && oldest.is_some() => {
-                    return Err(corrupt(last_end)); // the segment is needed, but has no valid batch
-                }
-                (last_end, false) => end = Some(last_end),
+            let reader = last_reader.take_if(|reader| reader.generation.segment == id);
+            let reader = reader.map_or_else(|| self.load(id), Ok)?;
+            let new_end = self.scan_segment(&mut scan, &reader, end)?;
+            if is_first && new_end.offset == 0 && recorded_oldest.is_some() {
+                return Err(corrupt(new_end)); // the oldest needed segment has no valid batch
             }
+            end = Some(new_end);
         }
         // The log has batches, but the loop has found none of the segments that it needs.
-        if oldest.is_some() && expected_id == scan.oldest {
+        if recorded_oldest.is_some() && expected_id == scan.oldest {
             return Err(Error::MissingSegment {
                 segment: expected_id,
             });
         }
-        // `through` is the sequence number of the log's last batch at the time of a repair.
+        // `through` returns the sequence number of the log's last batch at the time of the latest repair.
         if scan.last_sequence < scan.repairs.through()
             && let Some(end) = end
         {
             return Err(corrupt(end)); // the log was longer at its last repair
         }
         if !scan.repairs.list.is_empty() {
-            scan.index_files.clear();
+            scan.indexed_segments.clear();
         }
         Ok(scan)
     }
 
     /// Reads a segment's index file, unless index files are ignored or the log has repairs.
-    fn index_file(&self, id: SegmentId, repairs: &Repairs) -> Option<Stored> {
+    fn load_index_file(&self, id: SegmentId, repairs: &Repairs) -> Option<Stored> {
         let is_used = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
         is_used.then(|| IndexFile::load(self.disk, self.generation(id)))?
     }
@@ -308,12 +304,12 @@ impl Scanner<'_> {
         for batch in &stored.batches {
             apply_batch(scan, batch);
         }
-        scan.is_closed = stored.ending == Ending::Closed;
+        scan.is_clean_shutdown = stored.ending == Ending::Closed;
         let offset = stored.index_file.end();
         scan.begin_segment(IndexedSegment {
             segment: id,
             index_file: stored.index_file,
-            is_stored: true,
+            is_on_disk: true,
         });
         Ok(End {
             segment: id,
@@ -324,13 +320,13 @@ impl Scanner<'_> {
 
     /// Returns the oldest needed segment according to the log's last batch, or `None` if it has no batch. Also returns the reader
     /// of that batch's segment, if the segment had to be read.
-    fn oldest_needed(
+    fn oldest_from_last_batch(
         &self,
         ids: &[SegmentId],
         repairs: &Repairs,
     ) -> Result<(Option<SegmentId>, Option<SegmentReader>), Error> {
         for id in ids.iter().rev() {
-            if let Some(stored) = self.index_file(*id, repairs) {
+            if let Some(stored) = self.load_index_file(*id, repairs) {
                 return Ok((Some(stored.index_file.oldest()), None));
             }
             let starts_with_hole = repairs.loss_at(*id, 0).is_some();
@@ -361,7 +357,7 @@ impl Scanner<'_> {
     }
 
     /// Returns the oldest needed segment, as the highest value that any valid header names. Headers of corrupt batches count too.
-    fn oldest_of_all_headers(&self, ids: &[SegmentId]) -> Result<Option<SegmentId>, Error> {
+    fn oldest_from_all_headers(&self, ids: &[SegmentId]) -> Result<Option<SegmentId>, Error> {
         let mut oldest = None;
         for id in ids {
             let reader = self.load(*id)?;
@@ -372,8 +368,8 @@ impl Scanner<'_> {
         Ok(oldest)
     }
 
-    /// Applies a segment's batches to `scan`, and returns where the log ends so far. `before` is the previous end, or `None`
-    /// for the first segment. The flag is false if this is the first segment and it has no valid batch.
+    /// Applies a segment's batches to `scan`, and returns where the log ends so far. `before` is where it ended before this
+    /// segment, or `None` for the first segment.
     ///
     /// The scan stops where the next batch is missing or invalid. That is corruption if a later header shows that it was synced.
     fn scan_segment(
@@ -381,7 +377,7 @@ impl Scanner<'_> {
         scan: &mut Scan,
         reader: &SegmentReader,
         before: Option<End>,
-    ) -> Result<(End, bool), Error> {
+    ) -> Result<End, Error> {
         assert_eq!(reader.generation.incarnation, self.incarnation);
         let id = reader.generation.segment;
         let mut offset = 0;
@@ -407,9 +403,10 @@ impl Scanner<'_> {
                 // The repairs before the first batch are obsolete: their segments were freed, and newer batches supersede them.
                 scan.repairs_applied = list.take_while(|repair| repair.through < first).count();
             }
-            offset = apply(scan, reader, &found, offset);
-            apply_repairs(scan);
+            offset = apply_region(scan, reader, &found, offset);
+            apply_quarantines(scan);
         };
+        // An `offset` of 0 means that this segment has no valid batch. Any corruption is then reported at `before`, if that exists.
         let here = End {
             segment: id,
             offset,
@@ -423,14 +420,14 @@ impl Scanner<'_> {
             (Some(before), 0) => {
                 // This segment has no batch, so the log still ends in an earlier one.
                 scan.empty.push(id);
-                Ok((before, true))
+                Ok(before)
             }
             (None, 0) => {
                 // The first segment has no batch. A new log starts like this, and its first batch will have the number 1.
                 scan.table.push(new_segment(reader, 1));
-                Ok((here, false))
+                Ok(here)
             }
-            (_, _) => Ok((here, true)),
+            (_, _) => Ok(here),
         }
     }
 }
@@ -455,27 +452,30 @@ fn new_segment(reader: &SegmentReader, first_sequence: u64) -> Segment {
 }
 
 /// Applies the batch or hole at `offset` to `scan`, and returns the offset of the next batch.
-fn apply(scan: &mut Scan, reader: &SegmentReader, found: &Region, offset: u64) -> u64 {
+fn apply_region(scan: &mut Scan, reader: &SegmentReader, found: &Region, offset: u64) -> u64 {
     if offset == 0 {
         let segment = new_segment(reader, found.first_sequence());
         scan.begin_segment(IndexedSegment {
             segment: segment.id,
             index_file: IndexFile::default(),
-            is_stored: false,
+            is_on_disk: false,
         });
         scan.table.push(segment);
     }
     let batch = match found {
         Region::Batch(batch) => batch,
         &Region::Hole { first, next, end } => {
-            scan.table.skip(first..next, end);
+            scan.table.skip_hole(first..next, end);
             scan.last_sequence = next - 1;
             return end;
         }
     };
     apply_batch(scan, batch);
     if scan.builds_index_files {
-        let indexed = scan.index_files.last_mut().expect("the segment has begun");
+        let indexed = scan
+            .indexed_segments
+            .last_mut()
+            .expect("the segment has begun");
         indexed.index_file.push(&batch.header, &batch.items);
     }
     offset + batch.header.padded_bytes()
@@ -495,7 +495,7 @@ fn apply_batch(scan: &mut Scan, batch: &Batch) {
 }
 
 /// Quarantines the groups of each repair that was made when the log ended at the current batch.
-fn apply_repairs(scan: &mut Scan) {
+fn apply_quarantines(scan: &mut Scan) {
     while let Some(repair) = scan.repairs.list.get(scan.repairs_applied)
         && repair.through <= scan.last_sequence
     {

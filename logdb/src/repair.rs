@@ -51,7 +51,7 @@ pub struct RepairPlan {
     pub hurt: Vec<u32>,
     /// The ids of the intact groups.
     pub whole: Vec<u32>,
-    /// Whether the lost batches may have held all records of some group, which then appears in neither list.
+    /// Whether the lost batches may have held all items of some group, which then appears in neither list.
     pub may_hide_groups: bool,
     /// The corrupt segments, whose files a repair copies.
     pub segments: Vec<SegmentId>,
@@ -89,7 +89,7 @@ pub fn repair(
     let disk = FsDisk::new(dir, Access::ReadWrite);
     let survey = Survey::new(&disk, incarnation, Access::ReadWrite)?;
     survey.check(groups)?;
-    if !survey.holes.is_empty() {
+    if !survey.regions.is_empty() {
         directory::create_dir(copies).map_err(Error::io("making the directory for copies"))?;
         let copies = FsDisk::new(copies, Access::ReadWrite);
         survey.repair(&copies, groups, describe)?;
@@ -97,18 +97,21 @@ pub fn repair(
     Ok(survey.plan())
 }
 
-/// The analysis of a corrupt log: its corrupt regions, and which groups they affect.
+/// The analysis of a corrupt log: its corrupt regions, and which groups they affect. `RepairPlan` is its public summary.
 pub(crate) struct Survey<'a> {
     scanner: Scanner<'a>,
     /// The earlier repairs of this log.
     earlier_repairs: Repairs,
-    holes: Vec<DamagedRegion>,
+    /// The corrupt regions that no earlier repair covers. Each becomes a hole.
+    regions: Vec<DamagedRegion>,
     affected: BTreeSet<GroupId>,
     intact: BTreeSet<GroupId>,
     /// The location of each group's state and entries, as far as they are readable.
     index: Index,
-    /// The sequence number of the last batch, and its segment.
-    end: (u64, SegmentId),
+    /// The sequence number of the log's last batch.
+    last_sequence: u64,
+    /// The segment that holds that batch.
+    last_segment: SegmentId,
     /// The oldest segment that is still needed.
     oldest: SegmentId,
 }
@@ -124,68 +127,73 @@ impl<'a> Survey<'a> {
         };
         let earlier_repairs = Repairs::load(disk, incarnation)?;
         // The walk reads all segments, and finds the holes that no earlier repair has recorded.
-        let walk = Walk::new(&scanner, &earlier_repairs)?.run()?;
+        let findings = Walk::new(&scanner, &earlier_repairs)?.run()?;
         // The scan runs as if the new holes were already recorded, with a provisional repair that is never stored.
-        let mut all = earlier_repairs.clone();
-        let repair = Repair {
-            through: walk.end,
+        let mut repairs = earlier_repairs.clone();
+        let provisional = Repair {
+            through: findings.end,
             segment: 0,
-            oldest: walk.oldest.0,
-            holes: walk
+            oldest: findings.oldest.0,
+            holes: findings
                 .regions
                 .iter()
                 .map(|region| region.hole.clone())
                 .collect(),
             groups: Vec::new(),
         };
-        if !walk.regions.is_empty() {
-            all.list.push(repair);
+        if !findings.regions.is_empty() {
+            repairs.list.push(provisional);
         }
-        let scan = scanner.scan_with(all)?;
+        let scan = scanner.scan_with(repairs)?;
         let last_segment = scan.table.iter().last().map_or(SegmentId(1), |s| s.id);
         let mut survey = Self {
             scanner,
             earlier_repairs,
-            holes: walk.regions,
+            regions: findings.regions,
             affected: BTreeSet::new(),
             intact: BTreeSet::new(),
             index: scan.index,
-            end: (scan.last_sequence, last_segment),
+            last_sequence: scan.last_sequence,
+            last_segment,
             oldest: scan.oldest,
         };
-        survey.classify_groups(&walk.evidence, &walk.sequences);
+        survey.classify_groups(&findings.evidence, &findings.sequences);
         Ok(survey)
     }
 
-    /// Classifies each group as intact or affected. `evidence` has the last batches that appended to or removed each group.
-    /// `sequences` maps the segment and offset of each batch with corrupt blocks to its sequence number.
+    /// Classifies each group as intact or affected.
+    ///
+    /// - `evidence` has, for each group, the last readable batches that appended to it and that removed it.
+    /// - `sequences` maps (segment id, offset) to the sequence number, for each batch with corrupt blocks.
     fn classify_groups(
         &mut self,
         evidence: &BTreeMap<GroupId, Evidence>,
         sequences: &BTreeMap<(u64, u64), u64>,
     ) {
-        let lost = self
-            .holes
-            .iter()
-            .filter_map(|region| match region.hole.loss {
-                Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
-                Loss::Blocks { .. } => None,
-            });
-        let last_lost_batch = lost.max();
+        // A batch is *lost* if its header or item list is corrupt. Only the newest lost batch matters.
+        let last_batch_of_each_hole =
+            self.regions
+                .iter()
+                .filter_map(|region| match region.hole.loss {
+                    Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
+                    Loss::Blocks { .. } => None,
+                });
+        let last_lost_batch = last_batch_of_each_hole.max();
         // The corrupt blocks, each as its batch's sequence number and its offset in that batch.
-        let mut blocks = BTreeSet::new();
-        for DamagedRegion { hole, .. } in &self.holes {
+        let mut corrupt_blocks = BTreeSet::new();
+        for DamagedRegion { hole, .. } in &self.regions {
             if let Loss::Blocks { offsets } = &hole.loss {
                 let sequence = sequences[&(hole.segment, hole.offset)];
-                blocks.extend(offsets.iter().map(|&offset| (sequence, offset)));
+                corrupt_blocks.extend(offsets.iter().map(|&offset| (sequence, offset)));
             }
         }
         for (id, group) in self.index.groups_from(GroupId(0)) {
-            let seen = evidence.get(&id).copied().unwrap_or_default();
-            let is_unaffected_by = |lost| group.is_newer_than(lost) && seen.appended_in > lost;
+            let appended_in = evidence.get(&id).map_or(0, |seen| seen.appended_in);
+            // The lost batch may have appended or truncated entries. Only a later append shows where the group's log ends.
+            let is_unaffected_by = |lost| group.is_newer_than(lost) && appended_in > lost;
             let is_in_corrupt_block = |s: &Span| {
                 let at = (s.at.sequence, s.at.offset);
-                blocks.contains(&at)
+                corrupt_blocks.contains(&at)
             };
             let is_intact = last_lost_batch.is_none_or(is_unaffected_by)
                 && !group.spans().any(is_in_corrupt_block)
@@ -198,30 +206,30 @@ impl<'a> Survey<'a> {
             };
             set.insert(id);
         }
-        // A group that only a corrupt item list mentions is affected too, unless a later batch has removed it. A region
-        // without corrupt blocks is one whose header or item list is corrupt.
-        let named = self
-            .holes
+        // The loop above has seen only the groups in the index. A group that only a corrupt item list names is affected too, unless
+        // a batch after the last lost one has removed it. `damage.blocks` is empty if a region's header or item list is corrupt.
+        let lost_regions = self
+            .regions
             .iter()
             .filter(|region| region.damage.blocks.is_empty());
-        for id in named.flat_map(|region| &region.damage.groups) {
+        for id in lost_regions.flat_map(|region| &region.damage.groups) {
             let removed_in = evidence.get(id).map_or(0, |seen| seen.removed_in);
-            let is_gone = last_lost_batch.is_some_and(|lost| lost < removed_in);
-            if self.index.group(*id).is_none() && !is_gone {
+            let is_removed_later = last_lost_batch.is_some_and(|lost| lost < removed_in);
+            if self.index.group(*id).is_none() && !is_removed_later {
                 self.affected.insert(*id);
             }
         }
     }
 
-    /// Whether whole batches are lost. They may have held the only records of a group.
+    /// Whether whole batches are lost. They may have held the only items of a group.
     fn may_hide_groups(&self) -> bool {
         let loses_batches = |region: &DamagedRegion| matches!(region.hole.loss, Loss::Bytes { .. });
-        self.holes.iter().any(loses_batches)
+        self.regions.iter().any(loses_batches)
     }
 
-    fn segments(&self) -> BTreeSet<SegmentId> {
+    fn corrupt_segments(&self) -> BTreeSet<SegmentId> {
         let segments = self
-            .holes
+            .regions
             .iter()
             .map(|region| SegmentId(region.hole.segment));
         segments.collect()
@@ -236,25 +244,28 @@ impl<'a> Survey<'a> {
         };
         let ids = |groups: &BTreeSet<GroupId>| groups.iter().map(|group| group.0).collect();
         RepairPlan {
-            problems: self.holes.iter().map(problem).collect(),
+            problems: self.regions.iter().map(problem).collect(),
             hurt: ids(&self.affected),
             whole: ids(&self.intact),
             may_hide_groups: self.may_hide_groups(),
-            segments: self.segments().into_iter().collect(),
+            segments: self.corrupt_segments().into_iter().collect(),
         }
     }
 
-    /// Checks that `groups` has all affected groups and no others. Two exceptions allow further groups: the log has no holes, or
-    /// the group is unknown and may have been in a lost batch.
+    /// Checks that `groups` has all affected groups and no others. An extra group is accepted in two cases:
+    ///
+    /// - The log has no corrupt region, so that the repair does nothing.
+    /// - The log does not know the group, but a lost batch may have held it.
     pub(crate) fn check(&self, groups: &BTreeSet<GroupId>) -> Result<(), Error> {
         let missing: Vec<_> = self.affected.difference(groups).copied().collect();
         if !missing.is_empty() {
             return Err(Error::NotNamed { groups: missing });
         }
-        let is_unknown = |id: &GroupId| self.index.group(*id).is_none() && self.may_hide_groups();
+        let may_be_hidden =
+            |id: &GroupId| self.index.group(*id).is_none() && self.may_hide_groups();
         let extra = groups.difference(&self.affected).copied();
-        let extra: Vec<_> = extra.filter(|id| !is_unknown(id)).collect();
-        if extra.is_empty() || self.holes.is_empty() {
+        let extra: Vec<_> = extra.filter(|id| !may_be_hidden(id)).collect();
+        if extra.is_empty() || self.regions.is_empty() {
             Ok(())
         } else {
             Err(Error::NotHurt { groups: extra })
@@ -270,37 +281,37 @@ impl<'a> Survey<'a> {
     ) -> Result<(), Error> {
         let quarantine = |id: &GroupId| {
             let state = self.index.group(*id).map(|group| &group.state);
-            let last = state
+            let last_description = state
                 .map(|state| &*state.meta)
                 .filter(|meta| !meta.is_empty());
             let hard_state = state.map(|state| state.hard_state).unwrap_or_default();
-            QuarantinedGroup::new(*id, &describe(*id, last), hard_state)
+            QuarantinedGroup::new(*id, &describe(*id, last_description), hard_state)
         };
-        let mut all = self.earlier_repairs.clone();
-        all.list.push(Repair {
-            through: self.end.0,
-            segment: self.end.1.0,
+        let mut repairs = self.earlier_repairs.clone();
+        repairs.list.push(Repair {
+            through: self.last_sequence,
+            segment: self.last_segment.0,
             oldest: self.oldest.0,
             holes: self
-                .holes
+                .regions
                 .iter()
                 .map(|region| region.hole.clone())
                 .collect(),
             groups: groups.iter().map(quarantine).collect(),
         });
         // Before anything is written, a trial scan checks that the repaired log has no gaps.
-        let repaired = self.scanner.scan_with(all.clone())?;
+        let repaired = self.scanner.scan_with(repairs.clone())?;
         let gap = repaired.index.check_gapless();
         gap.map_err(|(group, index)| Error::Gap { group, index })?;
         let disk = self.scanner.disk;
-        for segment in self.segments() {
+        for segment in self.corrupt_segments() {
             copy(disk, copies, &segment.file_name())
                 .map_err(Error::io("copying a damaged segment"))?;
         }
         copies
             .sync_dir()
             .map_err(Error::io("copying a damaged segment"))?;
-        all.store(disk, self.scanner.incarnation)
+        repairs.store(disk, self.scanner.incarnation)
     }
 }
 

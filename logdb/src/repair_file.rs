@@ -1,18 +1,23 @@
 //! The file `REPAIR`, which lets a corrupt log be opened again.
 //!
-//! The log is a sequence of numbered batches, which are stored in segment files. If some are corrupt, an operator runs a *repair*
-//! on the stopped node. A repair records two things in this file, as JSON with a checksum:
+//! The log is a sequence of numbered batches, which are stored in segment files. A batch holds *items*, each of which is one change of
+//! one group. If some batches are corrupt, an operator runs a *repair* on the stopped node. A repair records two things in this file,
+//! as JSON with a checksum:
 //! - The *holes*: the corrupt regions. Recovery, which reads the log at each start, skips them from then on.
-//! - The *quarantined* groups, which may have lost data in a hole. Their entries are discarded. Each keeps only its hard state and
+//! - The *quarantined* groups, which may have lost data in a hole. Their entries are discarded. Each keeps only its term, its vote and
 //!   its description (the replica's metadata), and must get its data from its peers.
 //!
 //! Rules:
 //! - One rename puts the whole file into effect. If the holes took effect without the quarantines, the log would open and silently
 //!   lack data.
-//! - A hole is skipped for ever, even if its bytes become valid again, because later decisions were made without them.
-//! - Recovery turns each quarantine into log records, and applies them as part of the batch that was last at the time of the repair.
-//!   That batch's segment is freed only when newer batches have superseded those records. The repair is then obsolete.
+//! - A hole is skipped for ever, even if its bytes become valid again, because the node has continued without them.
 //! - A repair changes no segment, and deletes no file of the log.
+//!
+//! A repair stays in this file until it is obsolete:
+//! 1. The repair notes the log's last batch (`Repair::through`).
+//! 2. Each recovery applies the quarantines right after that batch, as if they were items of it.
+//! 3. Newer batches supersede those items, and the segment of that batch is freed. The repair is now obsolete.
+//! 4. A start deletes the file if all its repairs are obsolete.
 
 use bytes::Bytes;
 use crc32fast::Hasher;
@@ -73,8 +78,7 @@ impl QuarantinedGroup {
         }
     }
 
-    /// Returns the log records (items) of the quarantine. They remove the group, and create it again with only its description and its
-    /// hard state.
+    /// Returns the items of the quarantine. They remove the group, and create it again with only its description, term and vote.
     pub(crate) fn items(&self) -> [Item; 3] {
         let hard_state = HardState {
             term: Term(self.term),
@@ -174,8 +178,8 @@ impl Repairs {
         disk: &dyn Disk,
         oldest: SegmentId,
     ) -> Result<(), Error> {
-        let is_old = |repair: &Repair| repair.segment < oldest.0;
-        if self.list.is_empty() || !self.list.iter().all(is_old) {
+        let is_obsolete = |repair: &Repair| repair.segment < oldest.0;
+        if self.list.is_empty() || !self.list.iter().all(is_obsolete) {
             return Ok(());
         }
         disk.remove(NAME)
@@ -190,16 +194,16 @@ impl Repairs {
         here.next_back().map(|hole| &hole.loss)
     }
 
-    /// Returns whether this offset is within a hole, or directly after one. A check of the log for corruption reports damage at such
-    /// an offset as already repaired.
+    /// Returns whether a repair accounts for a problem that `verify` has found at this offset. The offset may be within a hole. It may
+    /// also be the hole's end, because `verify` reports missing batches at the first batch after them.
     pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {
-            let is_in = match hole.loss {
+            let is_covered = match hole.loss {
                 Loss::Bytes { end, .. } => (hole.offset..=end).contains(&offset),
                 Loss::Blocks { .. } => offset == hole.offset,
             };
-            hole.segment == segment.0 && is_in
+            hole.segment == segment.0 && is_covered
         })
     }
 

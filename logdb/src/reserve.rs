@@ -1,7 +1,8 @@
-//! Prepares the log's files, the *segments*, in advance. The *writer* appends *batches* (durable writes) to the *active* segment.
-//! Before that segment is full, a background thread provides two unused files:
+//! The *reserve*: unused files that are kept ready for the log's future *segments* (its files). The *writer* appends *batches* (durable
+//! writes) to the *active* segment. Before that segment is full, a background thread provides two unused files:
 //!
-//! - The *next segment* has its final name `<id>.seg`, and the directory is synced. Switching to it costs the writer no I/O.
+//! - The *prepared segment* is the next one. It has its final name `<id>.seg`, and the directory is synced. Switching to it
+//!   costs the writer no I/O.
 //! - A *spare*, named `spare-N.seg`, becomes the segment after that.
 //!
 //! Invariant: **new entries are accepted only while both files exist, or can be created while
@@ -12,8 +13,9 @@
 //! 2. A compaction that would free ten segments is queued behind them.
 //! 3. The log waits for space until an operator deletes something.
 //!
-//! A spare is either a freed segment that was renamed, or a new file. A new file is created as `new.tmp`, and renamed once its
-//! length is synced. Spares beyond the first are optional, and are deleted as soon as other work needs their space.
+//! A segment that the log no longer needs is *retired*: it waits in a queue until it is *recycled*, which renames it to a spare or
+//! deletes it. Any other spare is a new file, which is created as `new.tmp`, and renamed once its length is synced. Spares beyond
+//! the first are optional, and are deleted as soon as other work needs their space.
 //!
 //! The [`Account`] tracks the volume's free space. It refuses work of a lower [`Priority`] earlier as the volume fills up.
 //!
@@ -36,7 +38,7 @@ use crate::index_file::{self, Ending, IndexFile};
 use crate::segment::SegmentId;
 
 const TMP: &str = "new.tmp";
-/// The number of unused files that the log needs to accept new entries: the next segment and one spare.
+/// The number of unused files that the log needs to accept new entries: the prepared segment and one spare.
 const FILES_AHEAD: usize = 2;
 
 /// A file that has its segment's name, and holds no batch of that segment yet.
@@ -69,7 +71,15 @@ struct QueuedIndexFile {
     ending: Ending,
 }
 
-/// Whether the file of a freed segment may be reused for new batches.
+/// A segment that the log no longer needs, and that waits to be recycled.
+#[derive(Clone, Copy)]
+struct RetiredSegment {
+    id: SegmentId,
+    file_bytes: u64,
+    reuse: Reuse,
+}
+
+/// Whether the file of a retired segment may be reused for new batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reuse {
     Allowed,
@@ -80,27 +90,26 @@ pub(crate) enum Reuse {
 /// The state of the prepared segment and the spares after a round of background work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PoolStatus {
-    /// The next segment and one spare exist, and no more spares are configured.
+    /// The prepared segment and one spare exist, and no more spares are configured. No periodic check is needed.
     Complete,
     /// The required files exist. Optional spares exist or may be created later, so the free space must be checked periodically.
     Optional,
     /// A spare was made, and the next round may make another.
     Growing,
-    /// The volume has no space for the next segment or its spares.
+    /// The volume has no space for the prepared segment or the spares.
     NoSpace,
 }
 
 /// The state that the writer shares with the background thread. Its lock is never held during I/O.
 struct WorkQueue {
     /// The prepared next segment.
-    ready: Option<Prepared>,
+    prepared: Option<Prepared>,
     /// The id to prepare next.
     next_id: SegmentId,
-    /// The freed segments that wait to be recycled, with the lengths of their files.
-    retired: Vec<(SegmentId, u64, Reuse)>,
+    retired: Vec<RetiredSegment>,
     index_files: Vec<QueuedIndexFile>,
-    /// The number of spares in the [`FilePool`].
-    spares: usize,
+    /// The number of spares in the [`FilePool`]. This copy can be read while that pool is locked for I/O.
+    spare_count: usize,
     /// Whether work has arrived since the background thread last checked.
     has_work: bool,
     stopping: bool,
@@ -109,6 +118,7 @@ struct WorkQueue {
 /// The spare files and index files on disk. Its lock is held during I/O.
 struct FilePool {
     spares: Vec<String>,
+    /// The number in the name of the next new spare.
     next_spare: u64,
     /// The account's count of refused requests for space, as of the last round of background work. An increase means that other work
     /// needs the space of the optional spares.
@@ -121,27 +131,28 @@ struct FilePool {
 pub(crate) struct ExistingFiles {
     pub(crate) spares: Vec<String>,
     /// The next segment, if an earlier process has prepared it.
-    pub(crate) ready: Option<Prepared>,
+    pub(crate) prepared: Option<Prepared>,
     /// The full segments that have an index file.
     pub(crate) indexed: BTreeSet<SegmentId>,
 }
 
-/// The files that are kept ready for the writer: the next segment and the spares.
+/// The files that are kept ready for the writer: the prepared segment and the spares.
 pub(crate) struct Reserve {
     disk: Arc<dyn Disk>,
     /// The random id of the log's directory.
     incarnation: u64,
     segment_bytes: u64,
-    /// The number of spares above which a freed segment is deleted instead of kept.
+    /// The number of spares above which a retired segment is deleted instead of kept.
     max_spares: usize,
     /// The number of spares to create in advance.
     preallocated: usize,
     pub(crate) account: Arc<Account>,
     queue: Mutex<WorkQueue>,
     pool: Mutex<FilePool>,
-    wake: Condvar,
+    /// Wakes the background thread.
+    work_signal: Condvar,
     /// The last result of [`Self::refresh_space`].
-    has_space: AtomicBool,
+    had_space: AtomicBool,
     /// Whether the last round failed to prepare a file, although the account had space for it.
     creation_failed: AtomicBool,
 }
@@ -157,7 +168,7 @@ impl Reserve {
     ) -> Self {
         let ExistingFiles {
             spares,
-            ready,
+            prepared,
             indexed,
         } = existing;
         let numbers = spares.iter().filter_map(|name| spare_number(name));
@@ -171,11 +182,11 @@ impl Reserve {
             preallocated: (options.preallocated as usize).max(1),
             account: Account::new(options.min_free_bytes, move || measured_disk.volume()),
             queue: Mutex::new(WorkQueue {
-                ready,
+                prepared,
                 next_id,
                 retired: Vec::new(),
                 index_files: Vec::new(),
-                spares: spares.len(),
+                spare_count: spares.len(),
                 has_work: false,
                 stopping: false,
             }),
@@ -185,15 +196,16 @@ impl Reserve {
                 refusals: 0,
                 indexed,
             }),
-            wake: Condvar::new(),
-            has_space: AtomicBool::new(true),
+            work_signal: Condvar::new(),
+            had_space: AtomicBool::new(true),
             creation_failed: AtomicBool::new(false),
         }
     }
 
-    /// Returns whether new entries may be accepted. Measures the free space again before it returns false.
+    /// Returns whether ordinary entries may be accepted. A positive answer may come from the last measurement of the free space, but a
+    /// negative one always comes from a new measurement.
     pub(crate) fn has_space(&self) -> bool {
-        let had_space = self.has_space.load(Ordering::Relaxed);
+        let had_space = self.had_space.load(Ordering::Relaxed);
         (had_space && self.account.admits(Priority::Entries)) || self.refresh_space()
     }
 
@@ -202,12 +214,12 @@ impl Reserve {
         self.disk.free_bytes().unwrap_or(0)
     }
 
-    /// Measures the free space, and returns whether new entries may be accepted. The writer calls it at each new
+    /// Measures the free space, and returns whether ordinary entries may be accepted. The writer calls it at each new
     /// segment, and after each MiB.
     pub(crate) fn refresh_space(&self) -> bool {
         self.account.measure();
         let has_space = self.has_space_for(Priority::Entries);
-        self.has_space.store(has_space, Ordering::Relaxed);
+        self.had_space.store(has_space, Ordering::Relaxed);
         has_space
     }
 
@@ -215,24 +227,29 @@ impl Reserve {
     pub(crate) fn has_space_for(&self, priority: Priority) -> bool {
         let existing_files = {
             let queue = self.queue.lock();
-            usize::from(queue.ready.is_some()) + queue.spares
+            usize::from(queue.prepared.is_some()) + queue.spare_count
         };
         // A missing file is acceptable if there is enough free space to create it.
-        let missing = FILES_AHEAD.saturating_sub(existing_files) as u64 * self.segment_bytes;
-        // That does not hold after a failed creation: a quota or a lack of inodes makes less space usable than the disk reports.
-        let creation_failed = missing > 0 && self.creation_failed.load(Ordering::Relaxed);
-        !creation_failed && self.account.fits(priority, missing)
+        let missing_bytes = FILES_AHEAD.saturating_sub(existing_files) as u64 * self.segment_bytes;
+        // After a failed creation, free space is no guarantee: a quota or a lack of inodes can make it unusable.
+        let creation_failed = missing_bytes > 0 && self.creation_failed.load(Ordering::Relaxed);
+        !creation_failed && self.account.fits(priority, missing_bytes)
     }
 
-    /// Returns whether background work may pause: the next segment is ready, the disk has space, and the log is not closing.
+    /// Returns whether background work may pause: the next segment is prepared, the disk has space, and the log is not closing.
     pub(crate) fn may_pause(&self) -> bool {
         let queue = self.queue.lock();
-        queue.ready.is_some() && !queue.stopping && self.has_space.load(Ordering::Relaxed)
+        queue.prepared.is_some() && !queue.stopping && self.had_space.load(Ordering::Relaxed)
     }
 
-    /// Queues the file of a freed segment for reuse or deletion.
-    pub(crate) fn retire(&self, id: SegmentId, bytes: u64, reuse: Reuse) {
-        self.queue.lock().retired.push((id, bytes, reuse));
+    /// Queues the file of a segment that the log no longer needs, for reuse or deletion.
+    pub(crate) fn retire(&self, id: SegmentId, file_bytes: u64, reuse: Reuse) {
+        let segment = RetiredSegment {
+            id,
+            file_bytes,
+            reuse,
+        };
+        self.queue.lock().retired.push(segment);
         self.wake();
     }
 
@@ -289,41 +306,42 @@ impl Reserve {
     pub(crate) fn take_next(&self, min_bytes: u64) -> io::Result<Prepared> {
         {
             let mut queue = self.queue.lock();
-            if let Some(ready) = queue.ready.take_if(|ready| ready.bytes >= min_bytes) {
-                queue.next_id = ready.id.next();
+            if let Some(next) = queue.prepared.take_if(|next| next.bytes >= min_bytes) {
+                queue.next_id = next.id.next();
                 drop(queue);
                 self.wake();
-                return Ok(ready);
+                return Ok(next);
             }
         }
+        // The background thread may prepare the segment while this thread waits for the pool's lock, so the check is repeated.
         let mut pool = self.pool.lock();
-        let (ready, id) = {
+        let (prepared, id) = {
             let mut queue = self.queue.lock();
-            (queue.ready.take(), queue.next_id)
+            (queue.prepared.take(), queue.next_id)
         };
-        let next = match ready {
-            Some(ready) if ready.bytes >= min_bytes => Ok(ready),
-            other => self.replace(&mut pool, other, id, min_bytes),
+        let next = match prepared {
+            Some(next) if next.bytes >= min_bytes => Ok(next),
+            too_small => self.prepare_for_writer(&mut pool, too_small, id, min_bytes),
         };
-        self.queue.lock().spares = pool.spares.len();
+        self.queue.lock().spare_count = pool.spares.len();
         let next = next?;
         self.queue.lock().next_id = next.id.next();
         self.wake();
         Ok(next)
     }
 
-    /// Prepares segment `id` on the writer's thread, because no suitable file is ready. `small` is a prepared file that is too small,
-    /// and becomes a spare or is deleted. The new file may use the last free bytes of the disk, because the batch that waits for it
+    /// Prepares segment `id` on the writer's thread, because no suitable file is ready. `too_small` is the prepared file, if any, which
+    /// becomes a spare or is deleted. The new file may use the last free bytes of the disk, because the batch that waits for it
     /// was already accepted and blocks all later ones.
-    fn replace(
+    fn prepare_for_writer(
         &self,
         pool: &mut FilePool,
-        small: Option<Prepared>,
+        too_small: Option<Prepared>,
         id: SegmentId,
         min_bytes: u64,
     ) -> io::Result<Prepared> {
         self.recycle_retired(pool)?;
-        if let Some(small) = small {
+        if let Some(small) = too_small {
             let name = small.id.file_name();
             if small.bytes == self.segment_bytes {
                 let spare = pool.new_name();
@@ -338,20 +356,20 @@ impl Reserve {
 
     /// Prepares the file of segment `id`, from a spare if possible.
     fn prepare(&self, pool: &mut FilePool, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
-        let spare = match pool.spares.pop() {
+        let old_name = match pool.spares.pop() {
             Some(spare) if bytes == self.segment_bytes => spare,
-            kept => {
-                pool.spares.extend(kept);
-                self.create(bytes)?;
+            unsuitable => {
+                pool.spares.extend(unsuitable); // a spare of the wrong size goes back into the pool
+                self.create_tmp(bytes)?;
                 TMP.to_owned()
             }
         };
-        self.disk.rename(&spare, &id.file_name())?;
+        self.disk.rename(&old_name, &id.file_name())?;
         let file = match self.disk.open_durable(&id.file_name()) {
             // The process is out of file descriptors or memory. The rename is undone, or each retry would use up another spare.
-            Err(error) if is_shortage(&error) && spare != TMP => {
-                self.disk.rename(&id.file_name(), &spare)?;
-                pool.spares.push(spare);
+            Err(error) if is_shortage(&error) && old_name != TMP => {
+                self.disk.rename(&id.file_name(), &old_name)?;
+                pool.spares.push(old_name);
                 return Err(error);
             }
             opened => opened?,
@@ -361,18 +379,18 @@ impl Reserve {
     }
 
     /// Allocates a file of `bytes` under the name [`TMP`]. The account sets that space aside meanwhile.
-    fn create(&self, bytes: u64) -> io::Result<()> {
+    fn create_tmp(&self, bytes: u64) -> io::Result<()> {
         let _claim = self.account.claim(Priority::Accepted, bytes)?;
         self.disk.allocate(TMP, bytes).map(drop)
     }
 
-    /// Recycles all freed segments. After an error, the remaining ones stay queued.
+    /// Recycles all retired segments. After an error, the remaining ones stay queued.
     fn recycle_retired(&self, pool: &mut FilePool) -> io::Result<()> {
         let mut retired = std::mem::take(&mut self.queue.lock().retired).into_iter();
-        while let Some((id, bytes, reuse)) = retired.next() {
-            if let Err(error) = self.recycle(pool, id, bytes, reuse) {
+        while let Some(segment) = retired.next() {
+            if let Err(error) = self.recycle(pool, segment) {
                 let mut queue = self.queue.lock();
-                queue.retired.push((id, bytes, reuse));
+                queue.retired.push(segment);
                 queue.retired.extend(retired);
                 return Err(error);
             }
@@ -380,14 +398,9 @@ impl Reserve {
         Ok(())
     }
 
-    /// Deletes a freed segment's index file. Then renames the segment to a spare, or deletes it if it is unsuitable or not needed.
-    fn recycle(
-        &self,
-        pool: &mut FilePool,
-        id: SegmentId,
-        bytes: u64,
-        reuse: Reuse,
-    ) -> io::Result<()> {
+    /// Deletes a retired segment's index file. Then renames the segment to a spare, or deletes it if it is unsuitable or not needed.
+    fn recycle(&self, pool: &mut FilePool, segment: RetiredSegment) -> io::Result<()> {
+        let id = segment.id;
         let name = id.file_name();
         self.queue.lock().index_files.retain(|s| s.segment != id);
         if pool.indexed.contains(&id) {
@@ -395,8 +408,9 @@ impl Reserve {
             removed.or_else(ignore_missing)?;
             pool.indexed.remove(&id);
         }
-        let fits = bytes == self.segment_bytes && pool.spares.len() < self.max_spares;
-        if fits && reuse == Reuse::Allowed {
+        let fits_pool =
+            segment.file_bytes == self.segment_bytes && pool.spares.len() < self.max_spares;
+        if fits_pool && segment.reuse == Reuse::Allowed {
             let spare = pool.new_name();
             let renamed = self.disk.rename(&name, &spare);
             if renamed.is_ok() {
@@ -407,49 +421,51 @@ impl Reserve {
         self.disk.remove(&name).or_else(ignore_missing)
     }
 
-    /// Runs one round of background work: recycles freed segments, prepares the next files, and writes index files.
+    /// Runs one round of background work: recycles retired segments, prepares the next files, and writes index files.
     ///
     /// After an error the log may lack a prepared segment, and then refuses new entries until a later round succeeds.
     pub(crate) fn turn(&self) -> io::Result<PoolStatus> {
         let mut pool = self.pool.lock();
-        let made = self.make_files(&mut pool);
-        self.queue.lock().spares = pool.spares.len();
+        let status = self.make_files(&mut pool);
+        self.queue.lock().spare_count = pool.spares.len();
         drop(pool);
-        self.creation_failed.store(made.is_err(), Ordering::Relaxed);
+        self.creation_failed
+            .store(status.is_err(), Ordering::Relaxed);
         self.refresh_space();
         self.store_index_files();
-        made
+        status
     }
 
-    /// Recycles the freed segments, prepares the next segment if it is missing, and creates at most one spare.
+    /// Recycles the retired segments, prepares the next segment if it is missing, and creates at most one spare.
     fn make_files(&self, pool: &mut FilePool) -> io::Result<PoolStatus> {
         self.recycle_retired(pool)?;
         self.account.measure();
-        let next_id = {
+        let id_to_prepare = {
             let queue = self.queue.lock();
-            queue.ready.is_none().then_some(queue.next_id)
+            queue.prepared.is_none().then_some(queue.next_id)
         };
         let fits = |priority| self.account.fits(priority, self.segment_bytes);
-        if let Some(id) = next_id {
+        if let Some(id) = id_to_prepare {
             if pool.spares.is_empty() && !fits(Priority::Entries) {
                 return Ok(PoolStatus::NoSpace);
             }
             let next = self.prepare(pool, id, self.segment_bytes)?;
-            self.queue.lock().ready = Some(next);
+            self.queue.lock().prepared = Some(next);
             self.account.measure();
         }
         let is_space_needed = self.delete_extra_spares(pool)?;
-        // The two empty arms go on to create a spare: the required first one, or an optional one while space is plentiful.
+        // Each arm either returns, or goes on to create one spare. `preallocated` is at least 1.
         match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => {
                 return Ok(PoolStatus::NoSpace);
             }
-            0 => {}
+            0 => {} // the first spare is required
             1 if self.preallocated == 1 => return Ok(PoolStatus::Complete),
+            // A further spare is optional, and is created only while space is plentiful.
             count if count < self.preallocated && fits(Priority::Spare) && !is_space_needed => {}
             _ => return Ok(PoolStatus::Optional),
         }
-        self.create(self.segment_bytes)?;
+        self.create_tmp(self.segment_bytes)?;
         let spare = pool.new_name();
         self.disk.rename(TMP, &spare)?;
         pool.spares.push(spare);
@@ -470,7 +486,7 @@ impl Reserve {
     /// Notifies the background thread that it has work.
     pub(crate) fn wake(&self) {
         self.queue.lock().has_work = true;
-        self.wake.notify_one();
+        self.work_signal.notify_one();
     }
 
     /// Blocks the background thread until it has work, the log closes, or `timeout` expires.
@@ -479,10 +495,10 @@ impl Reserve {
         while !queue.stopping && !std::mem::take(&mut queue.has_work) {
             match timeout {
                 Some(timeout) => {
-                    self.wake.wait_for(&mut queue, timeout);
+                    self.work_signal.wait_for(&mut queue, timeout);
                     return;
                 }
-                None => self.wake.wait(&mut queue),
+                None => self.work_signal.wait(&mut queue),
             }
         }
     }
@@ -493,7 +509,7 @@ impl Reserve {
 
     pub(crate) fn stop(&self) {
         self.queue.lock().stopping = true;
-        self.wake.notify_all();
+        self.work_signal.notify_all();
     }
 }
 

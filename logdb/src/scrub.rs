@@ -10,6 +10,7 @@
 //! from their peers.
 
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use multiraft_engine::shortage::is_shortage;
@@ -26,21 +27,9 @@ const RETRY: Duration = Duration::from_millis(200);
 /// Verifies these segments. Returns when all are checked, or the log is closed.
 pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
     for id in segments {
-        // Opens the segment's file, and retries during a shortage of file descriptors. `end` is the end of the segment's batches.
-        let segment = loop {
-            let state = shared.state.lock();
-            let segment = state.table.segment(*id);
-            match segment.map(|segment| (state.table.open(segment), segment.end)) {
-                Some((Err(error), _)) if is_shortage(&error) && !state.closing => drop(state),
-                opened => break opened,
-            }
-            std::thread::sleep(RETRY);
-        };
-        let Some((file, end)) = segment else {
-            continue; // the segment has been freed
-        };
-        let file = match file {
-            Ok(file) => file,
+        let (file, batches_end) = match open_segment(shared, *id) {
+            Ok(Some(opened)) => opened,
+            Ok(None) => continue, // the segment has been freed
             Err(error) => {
                 tracing::warn!(segment = %id, %error, "a log segment was not checked");
                 continue;
@@ -57,29 +46,47 @@ pub(crate) fn run(shared: &Shared, segments: &[SegmentId]) {
             generation,
         };
         let mut offset = 0;
-        let mut is_boundary_lost = false;
-        while offset < end {
+        let mut previous_had_no_header = false;
+        while offset < batches_end {
             if shared.state.lock().closing {
                 return;
             }
-            let (next, result) = check.batch(offset);
-            if let Err(damage) = result {
+            let (next, result) = check.verify_batch(offset);
+            if let Err(corruption) = result {
                 // After a corrupt header, the start of the next batch is unknown, and each following page is tried. Such a run of
                 // pages without a header is reported only once.
-                let is_reported = is_boundary_lost && damage.is_boundary_lost;
-                is_boundary_lost = damage.is_boundary_lost;
-                if !is_reported {
+                let is_already_reported = previous_had_no_header && corruption.has_no_header;
+                previous_had_no_header = corruption.has_no_header;
+                if !is_already_reported {
                     shared.metrics.damaged_batches.inc();
                     tracing::error!(
-                        segment = %id, offset, what = damage.what, groups = ?damage.groups,
+                        segment = %id, offset, what = corruption.what, groups = ?corruption.groups,
                         "the log is damaged: stop this node and run 'multiraft log repair'"
                     );
                 }
             } else {
-                is_boundary_lost = false;
+                previous_had_no_header = false;
             }
             offset = next;
         }
+    }
+}
+
+/// Opens a segment, and retries while the process is out of file descriptors. Returns the file and the offset at which its batches
+/// end, or `None` if the segment has been freed.
+fn open_segment(shared: &Shared, id: SegmentId) -> io::Result<Option<(Arc<dyn DiskFile>, u64)>> {
+    loop {
+        let state = shared.state.lock();
+        let Some(segment) = state.table.segment(id) else {
+            return Ok(None);
+        };
+        match state.table.open(segment) {
+            Ok(file) => return Ok(Some((file, segment.end))),
+            Err(error) if is_shortage(&error) && !state.closing => {}
+            Err(error) => return Err(error),
+        }
+        drop(state);
+        std::thread::sleep(RETRY);
     }
 }
 
@@ -88,7 +95,7 @@ struct Corruption {
     what: String,
     groups: Vec<GroupId>,
     /// Whether the header is unreadable, so that the start of the next batch is unknown.
-    is_boundary_lost: bool,
+    has_no_header: bool,
 }
 
 /// Verifies the batches of one segment file.
@@ -99,11 +106,11 @@ struct SegmentCheck<'a> {
 
 impl SegmentCheck<'_> {
     /// Verifies the batch at `offset`. Returns the next offset to check, and the result.
-    fn batch(&self, offset: u64) -> (u64, Result<(), Corruption>) {
+    fn verify_batch(&self, offset: u64) -> (u64, Result<(), Corruption>) {
         let without_header = |what: String| Corruption {
             what,
             groups: Vec::new(),
-            is_boundary_lost: true,
+            has_no_header: true,
         };
         let header = self.read(offset, PAGE_BYTES).map_err(|e| e.to_string());
         let header = header.and_then(|page| {
@@ -114,16 +121,16 @@ impl SegmentCheck<'_> {
             Ok(header) => header,
             Err(what) => return (offset + PAGE_BYTES, Err(without_header(what))),
         };
-        let damaged = |what: String, groups| Corruption {
+        let with_header = |what: String, groups| Corruption {
             what,
             groups,
-            is_boundary_lost: false,
+            has_no_header: false,
         };
         let result = match self.read(offset, header.padded_bytes()) {
             Ok(bytes) => Batch::decode(&bytes.into(), self.generation)
                 .map(drop)
-                .map_err(|Damage { what, groups, .. }| damaged(what.to_owned(), groups)),
-            Err(error) => Err(damaged(error.to_string(), Vec::new())),
+                .map_err(|Damage { what, groups, .. }| with_header(what.to_owned(), groups)),
+            Err(error) => Err(with_header(error.to_string(), Vec::new())),
         };
         (offset + header.padded_bytes(), result)
     }

@@ -4,8 +4,8 @@
 //! batches go to the newest segment, which is called *active*. All older segments are called *full*. A full segment is opened when it
 //! is read, and is then memory-mapped if possible.
 //!
-//! An item is *live* until a later item supersedes it. A segment without live items can be freed. *Compaction* is the background
-//! work that frees segments, after it has copied any live items of the oldest one to the active one.
+//! An item is *live* until a later item supersedes it. A segment without live items can be freed. *Compaction* here is the garbage
+//! collection of segments, not Raft's log compaction: it copies the oldest segment's live items to the active one, and frees it.
 //!
 //! Batches have consecutive sequence numbers. A parameter named `durable` is the sequence number of the newest durable batch.
 //!
@@ -55,12 +55,12 @@ impl fmt::Display for SegmentId {
 pub(crate) struct Segment {
     pub(crate) id: SegmentId,
     /// The file handle and the memory map, while the segment is open.
-    opened: RefCell<OpenSegment>,
+    handles: RefCell<OpenSegment>,
     pub(crate) file_bytes: u64,
     /// The sequence number of its first batch.
     first_sequence: u64,
     /// The start of each batch, in pages from the start of the file.
-    pages: Vec<u32>,
+    batch_pages: Vec<u32>,
     /// The offset of the next batch.
     pub(crate) end: u64,
     /// The bytes of its live items.
@@ -78,10 +78,10 @@ impl Segment {
     ) -> Self {
         Self {
             id,
-            opened: RefCell::new(OpenSegment::new(file)),
+            handles: RefCell::new(OpenSegment::new(file)),
             file_bytes,
             first_sequence,
-            pages: Vec::new(),
+            batch_pages: Vec::new(),
             end: 0,
             live_bytes: 0,
             last_superseded_by: 0,
@@ -90,16 +90,16 @@ impl Segment {
 
     /// Returns the sequence number of the last batch, or `first_sequence - 1` if the segment is empty.
     pub(crate) fn last_sequence(&self) -> u64 {
-        self.first_sequence + self.pages.len() as u64 - 1
+        self.first_sequence + self.batch_pages.len() as u64 - 1
     }
 
     /// Returns whether a reader holds the segment's file or mapped bytes.
     pub(crate) fn has_readers(&self) -> bool {
-        self.opened.borrow().has_readers()
+        self.handles.borrow().has_readers()
     }
 
     pub(crate) fn batches(&self) -> usize {
-        self.pages.len()
+        self.batch_pages.len()
     }
 
     /// Returns whether all items are superseded by durable batches, so that a crash cannot make them live again.
@@ -124,8 +124,8 @@ pub(crate) struct SegmentTable {
     segments: VecDeque<Segment>,
     /// The batches that have no position in a segment yet, by sequence number.
     unwritten: BTreeMap<u64, Unwritten>,
-    /// The sequence number of a batch that makes compaction worthwhile once it is durable. It is set when a batch supersedes the
-    /// last live item of a segment, or when `superseded_bytes` reaches the size of a segment.
+    /// The sequence number of a batch that makes compaction worthwhile once it is durable. That batch has superseded the last live
+    /// item of a segment, or has raised `superseded_bytes` to the size of a segment.
     compact_after: Option<u64>,
     /// The bytes that were superseded since `compact_after` was last set.
     superseded_bytes: u64,
@@ -133,21 +133,21 @@ pub(crate) struct SegmentTable {
     disk: Option<Arc<dyn Disk>>,
     /// The maximum number of full segments that are open at the same time.
     max_open: usize,
-    /// Full segments that are open.
-    open: RefCell<Vec<SegmentId>>,
+    /// The full segments that are open.
+    open_ids: RefCell<Vec<SegmentId>>,
     /// The number of reads of full segments, which serves as the clock for closing the least recently read one.
     read_clock: Cell<u64>,
     /// The lock of the log's directory. Each memory map holds it, so that no other process changes a mapped file.
     dir_lock: Option<Arc<dyn Send + Sync>>,
     /// Whether the log is closed. Reads then copy from the file, and create no maps.
-    is_closed: bool,
+    is_log_closed: bool,
 }
 
 /// The accounting of a batch that is not written yet.
 #[derive(Default)]
 struct Unwritten {
     live_bytes: u64,
-    /// The value of `Segment::last_superseded_by` for this batch. A later batch can supersede its items before it is written.
+    /// The sequence number of the newest batch that has superseded one of this batch's items while they were only in memory.
     last_superseded_by: u64,
 }
 
@@ -156,21 +156,21 @@ impl SegmentTable {
     pub(crate) fn push(&mut self, segment: Segment) {
         if let Some(last) = self.segments.back() {
             assert!(last.id.next() == segment.id, "segment ids are gapless");
-            last.opened.borrow_mut().close();
+            last.handles.borrow_mut().close();
         }
         self.segments.push_back(segment);
     }
 
-    /// Records the position of the next batch, at the end of the active segment.
+    /// Records that batch `sequence` was written at the end of the active segment. Its accounting moves from `unwritten` to that segment.
     pub(crate) fn place(&mut self, sequence: u64, padded_bytes: u64) {
         let batch = self.unwritten.remove(&sequence).unwrap_or_default();
         let active = self.segments.back_mut().expect("a segment is active");
         assert!(
-            active.first_sequence + active.pages.len() as u64 == sequence,
+            active.first_sequence + active.batch_pages.len() as u64 == sequence,
             "batches lie in order of sequence"
         );
         let page = u32::try_from(active.end / PAGE_BYTES).expect("a file of less than 16 TiB");
-        active.pages.push(page);
+        active.batch_pages.push(page);
         active.end += padded_bytes;
         active.live_bytes += batch.live_bytes;
         active.last_superseded_by = active.last_superseded_by.max(batch.last_superseded_by);
@@ -178,7 +178,7 @@ impl SegmentTable {
 
     /// Advances the active segment to offset `end`, past a *hole*: a corrupt range that an operator's repair of the log has
     /// discarded. The hole held the batches `sequences`.
-    pub(crate) fn skip(&mut self, sequences: std::ops::Range<u64>, end: u64) {
+    pub(crate) fn skip_hole(&mut self, sequences: std::ops::Range<u64>, end: u64) {
         for sequence in sequences {
             self.place(sequence, 0); // a lost batch has no live items, so it is never read
         }
@@ -187,7 +187,7 @@ impl SegmentTable {
         active.end = end;
     }
 
-    /// Sets the disk from which full segments are read, and the limit of open segments. Reads nothing itself.
+    /// Sets the disk from which full segments are read, and the limit of open segments.
     pub(crate) fn read_from(&mut self, disk: Arc<dyn Disk>) {
         self.disk = Some(disk);
         self.max_open = open_segments::max_open();
@@ -201,9 +201,9 @@ impl SegmentTable {
     /// Drops all maps and the directory lock. Later reads copy from the files. A reader keeps its map until it drops its bytes.
     pub(crate) fn release_maps(&mut self) {
         self.dir_lock = None;
-        self.is_closed = true;
+        self.is_log_closed = true;
         for segment in &self.segments {
-            segment.opened.borrow_mut().release_map();
+            segment.handles.borrow_mut().release_map();
         }
     }
 
@@ -212,40 +212,40 @@ impl SegmentTable {
         if segment.id == self.active().id {
             return Ok(self.active_file());
         }
-        let mut opened = segment.opened.borrow_mut();
+        let mut handles = segment.handles.borrow_mut();
         self.read_clock.set(self.read_clock.get() + 1);
-        opened.last_read = self.read_clock.get();
-        let is_new = opened.file().is_none();
-        let file = opened.open(|| {
+        handles.last_read = self.read_clock.get();
+        let was_closed = handles.file().is_none();
+        let file = handles.open(|| {
             let disk = self
                 .disk
                 .as_ref()
                 .expect("nothing is read while a log is recovered");
             disk.open(&segment.id.file_name())
         })?;
-        drop(opened);
-        if is_new {
+        drop(handles);
+        if was_closed {
             self.close_if_at_limit();
-            self.open.borrow_mut().push(segment.id);
+            self.open_ids.borrow_mut().push(segment.id);
         }
         Ok(file)
     }
 
     /// Closes the least recently read segment, if the limit of open segments is reached.
     fn close_if_at_limit(&self) {
-        let mut open = self.open.borrow_mut();
-        open.retain(|id| self.segment(*id).is_some());
-        if open.len() < self.max_open {
+        let mut open_ids = self.open_ids.borrow_mut();
+        open_ids.retain(|id| self.segment(*id).is_some());
+        if open_ids.len() < self.max_open {
             return;
         }
-        let last_read = |id: &SegmentId| self.segment(*id).map(|s| s.opened.borrow().last_read);
-        let ids = open.iter().enumerate();
+        let last_read = |id: &SegmentId| self.segment(*id).map(|s| s.handles.borrow().last_read);
+        let ids = open_ids.iter().enumerate();
         let Some((at, _)) = ids.min_by_key(|(_, id)| last_read(id)) else {
             return;
         };
-        let id = open.swap_remove(at);
+        let id = open_ids.swap_remove(at);
         if let Some(segment) = self.segment(id) {
-            segment.opened.borrow_mut().close();
+            segment.handles.borrow_mut().close();
         }
     }
 
@@ -255,10 +255,10 @@ impl SegmentTable {
             Ok(file) => file,
             Err(error) => return Contents::Closed(Arc::new(error)),
         };
-        if self.is_closed || segment.id == self.active().id {
+        if self.is_log_closed || segment.id == self.active().id {
             return Contents::InFile(file);
         }
-        match segment.opened.borrow_mut().map(self.dir_lock.as_ref()) {
+        match segment.handles.borrow_mut().map(self.dir_lock.as_ref()) {
             Ok(Some(map)) => Contents::Mapped(map, file),
             Ok(None) => Contents::InFile(file),
             Err(error) => {
@@ -268,8 +268,8 @@ impl SegmentTable {
         }
     }
 
-    /// Returns the index in `segments` of the segment that holds this batch.
-    fn position(&self, sequence: u64) -> Option<usize> {
+    /// Returns the index in `segments` of the segment that holds this batch, or `None` if no segment holds it.
+    fn holder_of(&self, sequence: u64) -> Option<usize> {
         let active = self.segments.back()?;
         if sequence >= active.first_sequence {
             // Appends nearly always ask for a recent batch, which needs no search.
@@ -284,11 +284,10 @@ impl SegmentTable {
 
     /// Returns the contents of the segment that holds a written batch, and the batch's offset in it.
     pub(crate) fn locate(&self, sequence: u64) -> Option<(Contents, u64)> {
-        let position = self.position(sequence)?;
-        let segment = &self.segments[position];
+        let segment = &self.segments[self.holder_of(sequence)?];
         let nth = usize::try_from(sequence - segment.first_sequence).expect("in memory");
         let contents = self.contents(segment);
-        Some((contents, u64::from(segment.pages[nth]) * PAGE_BYTES))
+        Some((contents, u64::from(segment.batch_pages[nth]) * PAGE_BYTES))
     }
 
     /// Returns the length of a segment's file, if the segment is in use.
@@ -305,7 +304,7 @@ impl SegmentTable {
 
     /// Adds an item of batch `sequence` to the live bytes.
     pub(crate) fn add_live(&mut self, sequence: u64, bytes: u64) {
-        match self.position(sequence) {
+        match self.holder_of(sequence) {
             Some(at) => self.segments[at].live_bytes += bytes,
             None => self.unwritten.entry(sequence).or_default().live_bytes += bytes,
         }
@@ -313,7 +312,7 @@ impl SegmentTable {
 
     /// Subtracts an item of batch `sequence` from the live bytes, because batch `superseded_by` supersedes it.
     pub(crate) fn remove_live(&mut self, sequence: u64, bytes: u64, superseded_by: u64) {
-        if let Some(at) = self.position(sequence) {
+        if let Some(at) = self.holder_of(sequence) {
             let segment = &mut self.segments[at];
             segment.live_bytes -= bytes;
             segment.last_superseded_by = segment.last_superseded_by.max(superseded_by);
@@ -339,8 +338,8 @@ impl SegmentTable {
     /// Returns whether compaction may have work. The result is true in two cases:
     ///
     /// - Batch `compact_after` has become durable. This is reported only once.
-    /// - A segment in the table is older than `oldest_published`. Each batch's header names the oldest segment that the log still
-    ///   needs, and `oldest_published` is that value in the newest durable batch.
+    /// - The table still has a segment that the log has declared unneeded. Each batch's header names the oldest needed segment, and
+    ///   `oldest_published` is that value in the newest durable batch.
     pub(crate) fn take_compaction_hint(
         &mut self,
         durable: u64,
@@ -352,11 +351,9 @@ impl SegmentTable {
         if is_due {
             self.compact_after = None;
         }
-        is_due
-            || self
-                .segments
-                .front()
-                .is_some_and(|s| s.id < oldest_published)
+        let oldest = self.segments.front();
+        let has_unneeded_segment = oldest.is_some_and(|segment| segment.id < oldest_published);
+        is_due || has_unneeded_segment
     }
 
     /// Removes the oldest segment from the table if it is older than `oldest`. The segment may still have readers.
@@ -374,13 +371,13 @@ impl SegmentTable {
     /// Replaces the file handle through which the active segment is written.
     pub(crate) fn reopen_active(&mut self, file: Arc<dyn DiskFile>) {
         let active = self.segments.back_mut().expect("a segment is active");
-        active.opened = RefCell::new(OpenSegment::new(file));
+        active.handles = RefCell::new(OpenSegment::new(file));
     }
 
     /// Returns the file of the active segment.
     pub(crate) fn active_file(&self) -> Arc<dyn DiskFile> {
-        let opened = self.active().opened.borrow();
-        let file = opened.file().map(Arc::clone);
+        let handles = self.active().handles.borrow();
+        let file = handles.file().map(Arc::clone);
         file.expect("the active segment is open")
     }
 

@@ -29,6 +29,11 @@ use crate::disk::{Disk, DiskFile, Writes};
 
 const SECTOR: usize = 512;
 
+// The outcomes that a crash draws for an unsynced sector. With the third one, the sector keeps its old content.
+const SURVIVES: i32 = 0;
+const BECOMES_GARBAGE: i32 = 1;
+const OUTCOME_COUNT: i32 = 3;
+
 /// A file. `durable` is its content on the device, `cached` is what reads return, and `dirty` lists its unsynced sectors.
 #[derive(Default)]
 struct Inode {
@@ -36,8 +41,8 @@ struct Inode {
     cached: Vec<u8>,
     dirty: BTreeSet<usize>,
     growth: Growth,
-    /// The offset from which the file's space is allocated but not written yet.
-    reserved_from: Option<usize>,
+    /// The offset from which the file's space is allocated but not written yet. `None` unless `allocate` has created the file.
+    unwritten_from: Option<usize>,
     /// Bytes that the device cannot read.
     unreadable: Option<Range<usize>>,
 }
@@ -65,7 +70,7 @@ impl Inode {
     }
 
     /// Returns the disk space that the file occupies.
-    fn taken_bytes(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         self.cached.len() as u64
     }
 }
@@ -84,8 +89,8 @@ struct DiskState {
     free_bytes: u64,
     /// The number of writes, syncs and directory changes so far.
     operations: u64,
-    /// The number of operations that succeed before the power fails.
-    fail_from: Option<u64>,
+    /// The power fails once `operations` exceeds this number.
+    power_fails_after: Option<u64>,
     fail_next_sync: bool,
     fail_next_dir_sync: bool,
     /// Whether durable writes use the page cache and a sync, or bypass the cache.
@@ -94,15 +99,15 @@ struct DiskState {
 
 impl DiskState {
     /// Returns the disk space that all files occupy.
-    fn taken_bytes(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         let files = self.names.values();
-        files.map(|inode| inode.lock().taken_bytes()).sum()
+        files.map(|inode| inode.lock().used_bytes()).sum()
     }
 
     /// Frees the space of a deleted or replaced file.
     fn release_space(&mut self, file: &Mutex<Inode>) {
-        let taken_bytes = file.lock().taken_bytes();
-        self.free_bytes = self.free_bytes.saturating_add(taken_bytes);
+        let used_bytes = file.lock().used_bytes();
+        self.free_bytes = self.free_bytes.saturating_add(used_bytes);
     }
 
     /// Records an unsynced change of the directory: a creation, a rename or a deletion.
@@ -113,18 +118,18 @@ impl DiskState {
     /// Returns the directory's contents after a crash: the synced state, or any later one. A file system keeps
     /// directory changes in order.
     fn names_after_crash(&mut self, seed: u64) -> Names {
-        let mut steps = std::mem::take(&mut self.unsynced_names);
-        steps.insert(0, self.durable_names.clone());
+        let mut versions = std::mem::take(&mut self.unsynced_names);
+        versions.insert(0, self.durable_names.clone());
         // This choice has its own generator, so that the number of changes does not affect the other random choices of `crash`.
         let mut rng = SmallRng::seed_from_u64(!seed);
-        steps.swap_remove(rng.random_range(0..steps.len()))
+        versions.swap_remove(rng.random_range(0..versions.len()))
     }
 
     /// Counts an operation, and fails it if the power is off.
-    fn operation(&mut self) -> io::Result<()> {
+    fn begin_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
-        match self.fail_from {
-            Some(at) if self.operations > at => Err(io::Error::other("power is off")),
+        match self.power_fails_after {
+            Some(limit) if self.operations > limit => Err(io::Error::other("power is off")),
             _ => Ok(()),
         }
     }
@@ -132,7 +137,9 @@ impl DiskState {
 
 /// An in-memory [`Disk`] that can lose power, fail, fill up and corrupt its files.
 #[derive(Default)]
-pub struct SimDisk(Arc<Mutex<DiskState>>);
+pub struct SimDisk {
+    state: Arc<Mutex<DiskState>>,
+}
 
 struct SimFile {
     disk: Arc<Mutex<DiskState>>,
@@ -143,70 +150,71 @@ impl SimDisk {
     /// Creates an empty disk of 1 GiB, with buffered writes.
     pub fn new() -> Arc<Self> {
         let disk = Self::default();
-        disk.0.lock().free_bytes = 1 << 30;
+        disk.state.lock().free_bytes = 1 << 30;
         disk.set_writes(Writes::Buffered);
         Arc::new(disk)
     }
 
     /// Returns the number of writes, syncs and directory changes so far.
     pub fn operations(&self) -> u64 {
-        self.0.lock().operations
+        self.state.lock().operations
     }
 
     /// Makes the power fail after this many operations in total. All later operations fail, until [`SimDisk::crash`] simulates the
     /// restart.
     pub fn fail_from(&self, operation: u64) {
-        self.0.lock().fail_from = Some(operation);
+        self.state.lock().power_fails_after = Some(operation);
     }
 
     /// Returns whether the power has failed.
     pub fn is_off(&self) -> bool {
-        let disk = self.0.lock();
-        disk.fail_from.is_some_and(|at| at < disk.operations)
+        let disk = self.state.lock();
+        disk.power_fails_after
+            .is_some_and(|limit| disk.operations > limit)
     }
 
     /// Makes the next sync of a file fail, and lose the unsynced writes.
     pub fn fail_next_sync(&self) {
-        self.0.lock().fail_next_sync = true;
+        self.state.lock().fail_next_sync = true;
     }
 
     /// Makes the next sync of the directory fail, without making any change durable.
     pub fn fail_next_dir_sync(&self) {
-        self.0.lock().fail_next_dir_sync = true;
+        self.state.lock().fail_next_dir_sync = true;
     }
 
     /// Blocks writes, syncs and queries of the free space until the result is dropped.
     #[doc(hidden)]
     pub fn hang(&self) -> impl Sized {
-        self.0.lock()
+        self.state.lock()
     }
 
     /// Cancels the power failure and the pending sync failures.
     pub fn mend(&self) {
-        let mut disk = self.0.lock();
-        disk.fail_from = None;
+        let mut disk = self.state.lock();
+        disk.power_fails_after = None;
         disk.fail_next_sync = false;
         disk.fail_next_dir_sync = false;
     }
 
     /// Sets the free space. Creating or extending a file reduces it, and deleting a file increases it.
     pub fn set_free_bytes(&self, bytes: u64) {
-        self.0.lock().free_bytes = bytes;
+        self.state.lock().free_bytes = bytes;
     }
 
     /// Sets whether later durable writes use the page cache and a sync, or bypass the cache.
     pub fn set_writes(&self, writes: Writes) {
-        self.0.lock().writes = writes;
+        self.state.lock().writes = writes;
     }
 
     /// Returns the names of all files.
     pub fn names(&self) -> Vec<String> {
-        self.0.lock().names.keys().cloned().collect()
+        self.state.lock().names.keys().cloned().collect()
     }
 
     /// Flips a bit of the byte at offset `at`, both on the disk and in the cache.
     pub fn flip(&self, name: &str, at: usize) {
-        let inode = Arc::clone(&self.0.lock().names[name]);
+        let inode = Arc::clone(&self.state.lock().names[name]);
         let mut inode = inode.lock();
         inode.durable[at] ^= 0x40;
         inode.cached[at] ^= 0x40;
@@ -214,18 +222,18 @@ impl SimDisk {
 
     /// Makes reads of this byte range of a file fail.
     pub fn fail_reads(&self, name: &str, range: Range<usize>) {
-        let inode = Arc::clone(&self.0.lock().names[name]);
+        let inode = Arc::clone(&self.state.lock().names[name]);
         inode.lock().unreadable = Some(range);
     }
 
     /// Returns the durable content of a file.
     pub fn bytes(&self, name: &str) -> Vec<u8> {
-        self.0.lock().names[name].lock().durable.clone()
+        self.state.lock().names[name].lock().durable.clone()
     }
 
     /// Replaces the content of a file.
     pub fn set_bytes(&self, name: &str, bytes: &[u8]) {
-        let inode = Arc::clone(&self.0.lock().names[name]);
+        let inode = Arc::clone(&self.state.lock().names[name]);
         let mut inode = inode.lock();
         inode.durable = bytes.to_vec();
         inode.cached = bytes.to_vec();
@@ -237,9 +245,9 @@ impl SimDisk {
     /// garbage.
     pub fn crash(&self, seed: u64) {
         let mut rng = SmallRng::seed_from_u64(seed);
-        let mut disk = self.0.lock();
-        disk.fail_from = None;
-        let taken_before = disk.taken_bytes();
+        let mut disk = self.state.lock();
+        disk.power_fails_after = None;
+        let used_before = disk.used_bytes();
         // Either all unsynced directory changes survive, or a random prefix of them.
         if rng.random() {
             disk.unsynced_names.clear();
@@ -247,16 +255,17 @@ impl SimDisk {
             disk.names = disk.names_after_crash(seed);
         }
         disk.durable_names = disk.names.clone();
-        // The possible outcomes for an unsynced sector: 0 survives, 1 becomes garbage, and 2 is lost.
-        let outcomes = if rng.random() { 0..1 } else { 0..3 };
+        let all_survive: bool = rng.random();
+        let outcomes = if all_survive { 0..1 } else { 0..OUTCOME_COUNT };
         for inode in disk.names.values() {
             let mut inode = inode.lock();
             let (synced, written) = (inode.durable.len(), inode.cached.len());
             // A file that has grown since its last sync gets a length between the synced and the written one.
             if synced < written {
-                let kept = match outcomes.end {
-                    1 => written, // `outcomes` is `0..1`, so all sectors survive
-                    _ => rng.random_range(synced..=written),
+                let kept = if all_survive {
+                    written
+                } else {
+                    rng.random_range(synced..=written)
                 };
                 inode.durable.resize(kept, 0);
             }
@@ -265,12 +274,12 @@ impl SimDisk {
                     continue; // the sector is beyond the surviving length
                 }
                 match rng.random_range(outcomes.clone()) {
-                    0 => inode.persist_sector(sector),
-                    1 => {
+                    SURVIVES => inode.persist_sector(sector),
+                    BECOMES_GARBAGE => {
                         let end = inode.durable.len().min((sector + 1) * SECTOR);
                         rng.fill(&mut inode.durable[sector * SECTOR..end]);
                     }
-                    _ => {}
+                    _ => {} // the write is lost
                 }
             }
             let Inode {
@@ -279,8 +288,8 @@ impl SimDisk {
             cached.clone_from(durable);
         }
         // Files may have vanished, reappeared or shrunk, so adjust the free space.
-        let free_bytes = disk.free_bytes.saturating_add(taken_before);
-        disk.free_bytes = free_bytes.saturating_sub(disk.taken_bytes());
+        let free_bytes = disk.free_bytes.saturating_add(used_before);
+        disk.free_bytes = free_bytes.saturating_sub(disk.used_bytes());
     }
 }
 
@@ -290,8 +299,8 @@ impl Disk for SimDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let mut disk = self.0.lock();
-        disk.operation()?;
+        let mut disk = self.state.lock();
+        disk.begin_operation()?;
         if disk.free_bytes < bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -301,7 +310,7 @@ impl Disk for SimDisk {
             cached: zeros,
             dirty: BTreeSet::new(),
             growth: Growth::Fixed,
-            reserved_from: None,
+            unwritten_from: None,
             unreadable: None,
         }));
         disk.free_bytes -= bytes;
@@ -310,21 +319,21 @@ impl Disk for SimDisk {
         }
         disk.names_changed();
         drop(disk);
-        let disk = Arc::clone(&self.0);
+        let disk = Arc::clone(&self.state);
         Ok(Arc::new(SimFile { disk, inode }))
     }
 
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let file = self.create(name, bytes)?;
-        if let Some(inode) = self.0.lock().names.get(name) {
-            inode.lock().reserved_from = Some(0);
+        if let Some(inode) = self.state.lock().names.get(name) {
+            inode.lock().unwritten_from = Some(0);
         }
         Ok(file)
     }
 
     fn create_growing(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let mut disk = self.0.lock();
-        disk.operation()?;
+        let mut disk = self.state.lock();
+        disk.begin_operation()?;
         if disk.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
@@ -335,22 +344,22 @@ impl Disk for SimDisk {
         disk.names.insert(name.to_owned(), Arc::clone(&inode));
         disk.names_changed();
         drop(disk);
-        let disk = Arc::clone(&self.0);
+        let disk = Arc::clone(&self.state);
         Ok(Arc::new(SimFile { disk, inode }))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        let names = &self.0.lock().names;
+        let names = &self.state.lock().names;
         let inode = names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(Arc::new(SimFile {
-            disk: Arc::clone(&self.0),
+            disk: Arc::clone(&self.state),
             inode: Arc::clone(inode),
         }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let mut disk = self.0.lock();
-        disk.operation()?;
+        let mut disk = self.state.lock();
+        disk.begin_operation()?;
         let inode = disk.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         if let Some(replaced) = disk.names.insert(to.to_owned(), inode) {
             disk.release_space(&replaced);
@@ -360,8 +369,8 @@ impl Disk for SimDisk {
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut disk = self.0.lock();
-        disk.operation()?;
+        let mut disk = self.state.lock();
+        disk.begin_operation()?;
         let removed = disk.names.remove(name).ok_or(io::ErrorKind::NotFound)?;
         disk.release_space(&removed);
         disk.names_changed();
@@ -369,8 +378,8 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self) -> io::Result<()> {
-        let mut disk = self.0.lock();
-        disk.operation()?;
+        let mut disk = self.state.lock();
+        disk.begin_operation()?;
         if std::mem::take(&mut disk.fail_next_dir_sync) {
             return Err(io::Error::other("sync failed"));
         }
@@ -380,7 +389,7 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.0.lock().free_bytes)
+        Ok(self.state.lock().free_bytes)
     }
 }
 
@@ -391,7 +400,7 @@ impl DiskFile for SimFile {
 
     fn written_bytes(&self) -> u64 {
         let inode = self.inode.lock();
-        inode.reserved_from.unwrap_or(inode.cached.len()) as u64
+        inode.unwritten_from.unwrap_or(inode.cached.len()) as u64
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
@@ -409,9 +418,10 @@ impl DiskFile for SimFile {
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        let mut result = disk.operation();
+        let mut result = disk.begin_operation();
         // The write during which the power fails still reaches the cache. Later writes have no effect.
-        if disk.fail_from.is_some_and(|at| at + 1 < disk.operations) {
+        let first_failure = disk.power_fails_after.map(|limit| limit + 1);
+        if first_failure.is_some_and(|first| disk.operations > first) {
             return result;
         }
         let start = usize::try_from(offset).unwrap();
@@ -431,7 +441,7 @@ impl DiskFile for SimFile {
             set_length(&mut inode.cached, length);
         }
         // A write that reaches the start of the allocated but unwritten space moves that start to the write's end.
-        if let Some(from) = inode.reserved_from.as_mut().filter(|from| start <= **from) {
+        if let Some(from) = inode.unwritten_from.as_mut().filter(|from| start <= **from) {
             *from = (start + bytes.len()).max(*from);
         }
         inode.cached[start..start + bytes.len()].copy_from_slice(bytes);
@@ -443,7 +453,7 @@ impl DiskFile for SimFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut disk = self.disk.lock();
-        disk.operation()?;
+        disk.begin_operation()?;
         let mut inode = self.inode.lock();
         if std::mem::take(&mut disk.fail_next_sync) {
             inode.dirty.clear(); // as on Linux, the pages are marked clean, so no later sync writes them

@@ -1,11 +1,12 @@
-//! The store for the snapshot files of all groups of a node. A file is *listed* (visible to readers) once it is
-//! complete and durable. A local snapshot is written from a *view*, which is a group's state at one index.
+//! The directory with the snapshot files of all groups of a node, which implements the engine's `SnapshotStore`. A file is *listed*
+//! (visible to readers) once it is complete and durable. A local snapshot is written from a *view*, which is a group's state at one
+//! index.
 //!
-//! The diagram shows the four main operations, for a snapshot of group 7 at index 90:
+//! The diagram shows the four main operations, for a snapshot of group 7 at index 90. The last number makes a temporary name unique.
 //!
 //! ```text
 //! save     view ─▶ chunks ─▶ 7-90-3.snap.tmp ─▶ sync ─▶ rename ─▶ sync the directory ─▶ listed
-//! receive  peer ─▶ bytes  ─▶ 7-90-4.snap.tmp ─▶ sync ─▶ read back and check ─▶ …       ─▶ listed
+//! receive  peer ─▶ bytes  ─▶ 7-90-4.snap.tmp ─▶ sync ─▶ read back and check ─▶ rename ─▶ sync the directory ─▶ listed
 //! load     listed ─▶ chunk by chunk, each checked ─▶ state machine
 //! open     listed ─▶ the file's raw bytes         ─▶ peer
 //! ```
@@ -74,12 +75,15 @@ const CHUNK_BYTES: usize = 256 << 10;
 /// Bytes written between two syncs of a growing file.
 const SYNC_BYTES: u64 = 16 << 20;
 
-/// The store's size limits. Tests choose smaller ones than the defaults.
+/// The size limits of a snapshot directory. Tests choose smaller ones than the defaults.
 #[expect(clippy::struct_field_names, reason = "units are last in names")]
 #[derive(Debug, Clone, Copy)]
 struct Limits {
+    /// The free bytes that a received file must leave.
     reserve_bytes: u64,
+    /// The content size of a written chunk.
     chunk_bytes: usize,
+    /// The bytes written between two syncs.
     sync_bytes: u64,
 }
 
@@ -93,7 +97,7 @@ impl Default for Limits {
     }
 }
 
-/// The counters of a snapshot store. Clones share them.
+/// The counters of a snapshot directory. Clones share them.
 #[derive(Debug, Clone, Default)]
 pub struct SnapshotMetrics {
     /// Snapshots that this node has created.
@@ -149,12 +153,12 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
-        // No state machine shares the accounting of free space with this directory. `open_beside_store` is for that case.
+        // The directory gets its own account of free space. Only `open_beside_store` shares one with the state machine.
         let claims = SpaceClaims::without_store(Arc::clone(&disk), limits.reserve_bytes);
-        Self::open_in(claims, disk, incarnation, limits)
+        Self::open_with_claims(claims, disk, incarnation, limits)
     }
 
-    /// Opens a directory that shares its volume with a state machine's own files (the "store" in this function's name). `account`
+    /// Opens a directory that shares its volume with the state machine's *store*, the files in which it keeps its own state. `account`
     /// tracks the free space for both, and `state_bytes` returns the size of a group's state.
     #[doc(hidden)]
     pub fn open_beside_store(
@@ -165,11 +169,11 @@ impl SnapshotDir {
     ) -> Result<Arc<Self>, Error> {
         let claims = SpaceClaims::with_store(account, Box::new(state_bytes));
         let disk = Arc::new(FsDisk::new(dir, Access::ReadWrite));
-        Self::open_in(claims, disk, incarnation, Limits::default())
+        Self::open_with_claims(claims, disk, incarnation, Limits::default())
     }
 
-    /// Opens the directory, and lists the valid files in it. `claims` reserves the disk space for new files.
-    fn open_in(
+    /// Opens the directory, and makes its valid files visible to readers. `claims` reserves the disk space for new files.
+    fn open_with_claims(
         claims: SpaceClaims,
         disk: Arc<dyn Disk>,
         incarnation: u64,
@@ -183,15 +187,15 @@ impl SnapshotDir {
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        // A group keeps only the corrupt file that is recorded last. `Damaged` names sort before `Complete` ones, so a file that
-        // is found to be corrupt now replaces one that was set aside earlier.
+        // A group keeps only one corrupt file, and each one that this loop meets replaces the previous one. The sort puts the files
+        // that were set aside earlier (`Damaged`) before the `Complete` ones, so a file that turns out to be corrupt now is kept.
         names.sort_unstable();
         for name in names {
             match name {
                 Name::Temporary(..) => (files.disk.remove(&name.file_name()))
                     .map_err(Error::io("removing an unfinished snapshot"))?,
-                Name::Damaged(group, index) => files.keep_damaged(group, index),
-                Name::Complete(group, index) => add_found(&files, group, index)?,
+                Name::Damaged(group, index) => files.replace_damaged(group, index),
+                Name::Complete(group, index) => list_or_set_aside(&files, group, index)?,
             }
         }
         let files = Arc::new(files);
@@ -204,20 +208,21 @@ impl SnapshotDir {
         self.files.disk.sync_counter()
     }
 
-    /// Returns the store's metrics.
+    /// Returns the directory's metrics.
     pub fn metrics(&self) -> SnapshotMetrics {
         self.files.metrics.clone()
     }
 }
 
 /// Checks the header of a file that was found at startup. Lists the file if the header is valid, and else sets it aside.
-fn add_found(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
+fn list_or_set_aside(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
     let name = Name::Complete(group, index).file_name();
     let opened = files.disk.open(&name).map_err(ReadError::from);
     let header = opened.and_then(|file| Ok(Opened::read(file)?.header));
+    // The match returns, unless the file is corrupt.
     let what = match header {
         Ok(header) if (header.group, header.snapshot.index) == (group, index) => {
-            files.list(header, None); // `None`: no disk space is reserved for an existing file
+            files.add_listed(header, None); // `None`: no disk space is reserved for an existing file
             return Ok(());
         }
         Ok(_) => "it says that it is another snapshot",
@@ -227,15 +232,14 @@ fn add_found(files: &Files, group: GroupId, index: Index) -> Result<(), Error> {
             return Err(Error::NewerSnapshot { name, found, known });
         }
         // A directory or a dangling link is not a snapshot.
-        Err(ReadError::Io(error)) if is_no_file(error.kind()) => return Ok(()),
+        Err(ReadError::Io(error)) if is_directory_or_missing(error.kind()) => return Ok(()),
         Err(ReadError::Io(error)) => return Err(Error::io("reading a snapshot")(error)),
     };
     files.set_aside_found(group, index, what);
     Ok(())
 }
 
-/// Returns whether the error means that the name refers to a directory, or to nothing.
-fn is_no_file(kind: io::ErrorKind) -> bool {
+fn is_directory_or_missing(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::IsADirectory | io::ErrorKind::NotFound)
 }
 
@@ -283,7 +287,8 @@ impl SnapshotStore for SnapshotDir {
         if self.files.has_intact_copy(&header)? {
             return Ok(());
         }
-        let temporary = self.files.begin(&header, None)?; // `None`: unlike a peer's file, this one has no announced length
+        let announced_bytes = None; // only a peer's file has a length in advance
+        let temporary = self.files.begin(&header, announced_bytes)?;
         let writer = Writer::begin(temporary, &header);
         let mut writer = writer.map_err(|error| to_snapshot_error(error, 0))?;
         let written = view.write_to(&mut writer);

@@ -19,8 +19,8 @@ type StateBytes = Box<dyn Fn(GroupId) -> u64 + Send + Sync>;
 /// Creates the claims for the files of one snapshot directory.
 pub(super) struct SpaceClaims {
     account: Arc<Account>,
-    /// `None` if the state machine has no store. A store uses the same account as the snapshot files.
-    store: Option<StateBytes>,
+    /// `Some` exactly if the state machine has a store, which then shares `account`.
+    state_bytes: Option<StateBytes>,
 }
 
 impl SpaceClaims {
@@ -28,40 +28,45 @@ impl SpaceClaims {
     pub fn without_store(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
         Self {
             account: Account::new(reserve_bytes, move || disk.volume()),
-            store: None,
+            state_bytes: None,
         }
     }
 
+    /// Uses the store's account, so that the snapshot files get loans.
     pub fn with_store(account: Arc<Account>, state_bytes: StateBytes) -> Self {
-        let store = Some(state_bytes);
-        Self { account, store }
+        let state_bytes = Some(state_bytes);
+        Self {
+            account,
+            state_bytes,
+        }
     }
 
     /// Returns the account if it is shared with a store.
     pub fn shared_account(&self) -> Option<Arc<Account>> {
-        self.store.as_ref().map(|_| Arc::clone(&self.account))
+        self.state_bytes.as_ref().map(|_| Arc::clone(&self.account))
     }
 
     /// Claims space for a snapshot that this node writes.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
-        let Some(state_bytes) = &self.store else {
+        let Some(state_bytes) = &self.state_bytes else {
             // The size is not known in advance, so the claim starts empty.
             return Ok(Arc::new(self.account.claim_unchecked(0)));
         };
-        // The engine has usually obtained the loan in advance. It has not for an operator's snapshot or an import.
+        // The engine usually calls `grant_loan` before it starts a snapshot, and the account keeps that loan until it is taken here.
         if let Some(claim) = self.account.take_granted_loan(group) {
             return Ok(claim);
         }
+        // An operator's snapshot or an import has no loan yet.
         self.account.measure();
         let claim = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
-        // `grant_loan` also keeps the loan for a later `take_granted_loan`. This call prevents a second file from getting it.
+        // The account keeps the new loan too. It is taken at once, so that the group's next file cannot get the same loan.
         self.account.take_granted_loan(group);
         Ok(claim)
     }
 
     /// Claims space for a file of `bytes` from a peer.
     pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
-        let Some(state_bytes) = &self.store else {
+        let Some(state_bytes) = &self.state_bytes else {
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
         // A higher priority may use more of a nearly full disk. A group that cannot commit without this node gets the high priority

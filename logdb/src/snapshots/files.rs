@@ -37,7 +37,8 @@ use crate::disk::Disk;
 #[derive(Clone)]
 pub(super) struct Listed {
     pub(super) snapshot: Snapshot,
-    /// Distinguishes this file from a later one with the same name.
+    /// A unique number that distinguishes this file from a later one with the same name. A reader that finds corruption in a replaced
+    /// file must not set the new file aside.
     serial: u64,
     /// The file's reservation of disk space. A file from an earlier process has none.
     claim: Option<Arc<Claim>>,
@@ -58,22 +59,24 @@ struct Table {
     damaged: BTreeMap<GroupId, Index>,
     /// The temporary files, by the number in their names.
     unfinished: BTreeMap<u64, Unfinished>,
-    /// The files that a failed `publish` has left behind: the directory's sync failed after the rename, and so did the file's deletion.
-    /// They have a final name, but are not listed.
+    /// The files that have a final name, but are not listed. `publish` leaves such a file behind if it has renamed the file, and then
+    /// both the directory's sync and the file's deletion fail.
     stray: BTreeSet<(GroupId, Index)>,
     /// The groups that have had a file with a final name since all their files were last deleted. The removal of such a group must
     /// sync the directory, because a crash could otherwise bring that file back.
     groups_with_files: BTreeSet<GroupId>,
-    next_number: u64,
+    /// The last result of `new_number`.
+    last_number: u64,
 }
 
 impl Table {
     /// Returns a new unique number, for a temporary name or a `serial`.
-    fn number(&mut self) -> u64 {
-        self.next_number += 1;
-        self.next_number
+    fn new_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
     }
 
+    /// Returns the indexes of the group's listed files, in ascending order.
     fn indexes(&self, group: GroupId) -> Vec<Index> {
         let range = (group, Index::ZERO)..=(group, Index(u64::MAX));
         self.listed_files
@@ -94,7 +97,7 @@ pub(super) struct Files {
     table: Mutex<Table>,
 }
 
-/// Identifies the file that a reader has open, so that the reader can report corruption to the store.
+/// Identifies the file that a reader has open, so that it can be set aside if the reader finds corruption.
 pub(super) struct Origin {
     files: Arc<Files>,
     group: GroupId,
@@ -104,7 +107,7 @@ pub(super) struct Origin {
 }
 
 impl Origin {
-    /// Converts a read error into the store's error, and sets the file aside if it is corrupt.
+    /// Converts a read error into a `SnapshotError`, and sets the file aside if it is corrupt.
     pub(super) fn on_read_error(&self, error: ReadError) -> SnapshotError {
         let (group, index) = (self.group, self.index);
         let what = match error {
@@ -147,9 +150,9 @@ impl Files {
     }
 
     /// Adds a complete and durable file to the list.
-    pub(super) fn list(&self, header: Header, claim: Option<Arc<Claim>>) {
+    pub(super) fn add_listed(&self, header: Header, claim: Option<Arc<Claim>>) {
         let mut table = self.table.lock();
-        let serial = table.number();
+        let serial = table.new_number();
         let key = (header.group, header.snapshot.index);
         let snapshot = header.snapshot;
         table.groups_with_files.insert(header.group);
@@ -189,7 +192,7 @@ impl Files {
     pub(super) fn remove_one(&self, group: GroupId, index: Index) -> Result<(), SnapshotError> {
         let _names = self.lock_names(group);
         if self.table.lock().listed_files.contains_key(&(group, index)) {
-            self.remove(Name::Complete(group, index))?;
+            self.delete_file(Name::Complete(group, index))?;
             self.table.lock().listed_files.remove(&(group, index));
         }
         Ok(())
@@ -268,7 +271,7 @@ impl Files {
         })?;
         let number = {
             let mut table = self.table.lock();
-            let number = table.number();
+            let number = table.new_number();
             let unfinished = Unfinished {
                 group,
                 is_cancelled: false,
@@ -326,7 +329,7 @@ impl Files {
             return Err(error.into());
         }
         temporary.claim.on_finished(); // releases the unused part of the reserved space
-        self.list(header, Some(Arc::clone(&temporary.claim)));
+        self.add_listed(header, Some(Arc::clone(&temporary.claim)));
         Ok(())
     }
 
@@ -360,17 +363,17 @@ impl Files {
         let to = to.file_name();
         tracing::error!(%group, %index, what, set_aside_as = to, "a snapshot is damaged");
         match self.disk.rename(&from.file_name(), &to) {
-            Ok(()) => self.keep_damaged(group, index),
+            Ok(()) => self.replace_damaged(group, index),
             Err(error) => tracing::warn!(%error, "a damaged snapshot keeps its name"),
         }
     }
 
-    /// Records the group's corrupt file at `index`, and deletes its previous corrupt file.
-    pub(super) fn keep_damaged(&self, group: GroupId, index: Index) {
+    /// Makes the file at `index`, which was set aside, the one corrupt file that the group keeps. Deletes the previous one.
+    pub(super) fn replace_damaged(&self, group: GroupId, index: Index) {
         self.table.lock().groups_with_files.insert(group);
-        let before = self.table.lock().damaged.insert(group, index);
-        if let Some(before) = before.filter(|before| *before != index) {
-            let name = Name::Damaged(group, before).file_name();
+        let previous = self.table.lock().damaged.insert(group, index);
+        if let Some(previous) = previous.filter(|previous| *previous != index) {
+            let name = Name::Damaged(group, previous).file_name();
             if let Err(error) = self.disk.remove(&name) {
                 tracing::warn!(%error, name, "an older damaged snapshot stays");
             }
@@ -380,8 +383,8 @@ impl Files {
     /// Deletes all of a group's snapshots except the one at `keep`, and returns the deleted indexes. `None` deletes them all, for a
     /// group that is removed. Implements [`multiraft_engine::snapshot::SnapshotStore::remove_others`].
     ///
-    /// Deletes nothing if the file at `keep` is not listed. The caller has then not yet learned that this file is corrupt, and may
-    /// need the others.
+    /// Deletes nothing if the file at `keep` is not listed. A reader may have set that file aside after the caller chose it, and the
+    /// group then needs its other snapshots.
     ///
     /// A crash can undo a deletion unless the directory is synced. It is synced in two cases:
     /// - `keep` is `None`. A new group with the same id could otherwise find a state that it never had.
@@ -395,28 +398,32 @@ impl Files {
         keep: Option<Index>,
     ) -> Result<Vec<Index>, SnapshotError> {
         let _names = self.lock_names(group);
-        let mut indexes = self.table.lock().indexes(group);
+        let mut to_delete = self.table.lock().indexes(group);
         if let Some(keep) = keep {
-            let Some(at) = indexes.iter().position(|index| *index == keep) else {
+            let Some(at) = to_delete.iter().position(|index| *index == keep) else {
                 return Ok(Vec::new());
             };
-            indexes.remove(at);
+            to_delete.remove(at);
         }
-        for index in &indexes {
-            self.remove(Name::Complete(group, *index))?;
+        for index in &to_delete {
+            self.delete_file(Name::Complete(group, *index))?;
             self.table.lock().listed_files.remove(&(group, *index));
         }
         if keep.is_none() {
             self.purge_group(group)?;
         }
         let had_final_name = self.table.lock().groups_with_files.contains(&group);
-        if had_final_name && keep.is_none_or(|keep| indexes.last() > Some(&keep)) {
+        let must_be_durable = match keep {
+            None => true,
+            Some(keep) => to_delete.last().is_some_and(|newest| *newest > keep),
+        };
+        if had_final_name && must_be_durable {
             self.disk.sync_dir()?;
         }
         if keep.is_none() {
             self.table.lock().groups_with_files.remove(&group);
         }
-        Ok(indexes)
+        Ok(to_delete)
     }
 
     /// Cancels the group's unfinished files, and deletes its corrupt and stray ones.
@@ -428,22 +435,22 @@ impl Files {
                 file.is_cancelled = true;
             }
             let stray = table.stray.iter().copied();
-            let stray: Vec<_> = stray.filter(|(of, _)| *of == group).collect();
+            let stray: Vec<_> = stray.filter(|(owner, _)| *owner == group).collect();
             (table.damaged.get(&group).copied(), stray)
         };
         for (group, index) in stray {
-            self.remove(Name::Complete(group, index))?;
+            self.delete_file(Name::Complete(group, index))?;
             self.table.lock().stray.remove(&(group, index));
         }
         if let Some(index) = damaged {
-            self.remove(Name::Damaged(group, index))?;
+            self.delete_file(Name::Damaged(group, index))?;
             self.table.lock().damaged.remove(&group);
         }
         Ok(())
     }
 
     /// Deletes a file. A missing file is not an error.
-    fn remove(&self, name: Name) -> io::Result<()> {
+    fn delete_file(&self, name: Name) -> io::Result<()> {
         match self.disk.remove(&name.file_name()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
