@@ -1,7 +1,7 @@
 //! Snapshots: the state of one group at some log index, which replaces the log up to that index (Raft §7).
 //!
 //! - **Create.** The state machine returns a point-in-time view, and [`SnapshotStore::save`] writes it to a file. The log is then
-//!   compacted. A state machine that keeps its state on disk needs no file for that: it is flushed instead.
+//!   compacted. A state machine that keeps its state on disk needs no file before a compaction: it is flushed instead.
 //! - **Send.** The leader's transport copies the file into the peer's store, and then delivers `InstallSnapshot` to the peer.
 //! - **Install.** The peer durably resets its log to an empty one that begins after the snapshot. Its state machine then restores
 //!   the file.
@@ -96,7 +96,7 @@ pub trait SnapshotStore: Send + Sync + 'static {
         view: &mut dyn SnapshotView,
     ) -> Result<(), SnapshotError>;
 
-    /// Opens a snapshot for a restore.
+    /// Opens a snapshot's decoded content, to restore the state from it.
     ///
     /// # Errors
     /// Returns [`SnapshotError::NotFound`], or the reason why the file is unusable.
@@ -121,7 +121,7 @@ pub trait SnapshotStore: Send + Sync + 'static {
         keep: Option<Index>,
     ) -> Result<Vec<Index>, SnapshotError>;
 
-    /// Opens a snapshot's file to send it.
+    /// Opens a snapshot's raw file, to send it to a peer.
     ///
     /// # Errors
     /// Returns [`SnapshotError::NotFound`], or the reason why the file is unusable.
@@ -217,10 +217,10 @@ pub struct Travelling {
 pub enum SnapshotTask {
     /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// `Keep(group, index, keep_snapshots_from)` flushes a state machine that keeps its state on disk, and writes no snapshot file.
+    /// Flushes a state machine that keeps its state on disk, and writes no snapshot file.
     ///
-    /// The state must become durable up to `index`; zero skips the flush. The snapshots before `keep_snapshots_from` are deleted
-    /// afterwards.
+    /// The fields are `(group, index, keep_snapshots_from)`. The state must become durable up to `index`; zero skips the flush. The
+    /// snapshots before `keep_snapshots_from` are deleted afterwards.
     Keep(GroupId, Index, Index),
     /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
@@ -230,15 +230,23 @@ pub enum SnapshotTask {
     Forget(GroupId),
     /// Deletes a group's state and snapshots.
     Remove(GroupId),
-    /// Does no work, and yields [`SnapshotDone::NotSaved`]. It replaces a snapshot that cannot be taken, because the group's state has
-    /// failed.
+    /// Does no work, and yields [`SnapshotDone::NotSaved`]. It stands in for a `Save` that is impossible, because the group's state
+    /// has failed.
     Skip(GroupId),
-    /// Does no work, and yields [`SnapshotDone::Postponed`]. It replaces a snapshot that cannot be taken at the moment, or that has
+    /// Does no work, and yields [`SnapshotDone::Postponed`]. It stands in for a `Save` that cannot start at the moment, or that has
     /// become unnecessary.
     Postpone(GroupId),
 }
 
 /// The outcome of a [`SnapshotTask`].
+///
+/// | Task | Success | The group's state is at fault | The snapshot's file is at fault | Other |
+/// |---|---|---|---|---|
+/// | `Save` | `Saved` | `Unsound` | | `NotSaved` |
+/// | `Keep` (a flush) | `Kept` | | | `NotSaved` |
+/// | `Restore` | `Restored` | `NotTaken` | `Lost` | |
+/// | `Verify` | `Verified` | | `Unusable` | `Verified` |
+/// | `Remove` | `Removed` | `NotRemoved` | | |
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SnapshotDone {
     /// The snapshot's file is durable.
@@ -248,16 +256,16 @@ pub enum SnapshotDone {
         /// The indexes of the older snapshots that were deleted.
         removed: Vec<Index>,
     },
-    /// The state machine has made its state durable, without a snapshot file.
+    /// The flush has succeeded: the state is durable, without a snapshot file.
     Kept {
         /// The index up to which the state is durable.
         index: Index,
         /// The indexes of the older snapshots that were deleted.
         removed: Vec<Index>,
     },
-    /// No snapshot was written, for example because the disk is full or failing. The previous snapshot remains.
+    /// A snapshot or a flush has failed, for example because the disk is full or failing. The previous snapshot remains.
     NotSaved,
-    /// No snapshot was started. One is taken as soon as it is due again.
+    /// No snapshot was started. One is created as soon as it is due again.
     Postponed,
     /// The state machine was restored from a snapshot.
     Restored {
@@ -270,11 +278,11 @@ pub enum SnapshotDone {
     Lost(Index),
     /// No snapshot was written, because the group's state is corrupt.
     Unsound(GroupError),
-    /// A restore failed in the state machine, which did not accept the snapshot at this index. The file may be intact.
+    /// The state machine has failed to restore the snapshot at this index. The file may be intact.
     NotTaken(Index, GroupError),
     /// The snapshot is not known to be corrupt: it has passed the verification, or an I/O error prevented the verification.
     Verified,
-    /// The verification found the snapshot at this index missing or corrupt, so a new one must be taken.
+    /// The verification found the snapshot at this index missing or corrupt, so a new one must be created.
     Unusable(Index),
     /// [`SnapshotTask::Forget`] has ended.
     Forgotten,
@@ -313,6 +321,7 @@ impl SnapshotTask {
                 let index = snapshot.index;
                 match store.save(group, &snapshot, &mut *view) {
                     Ok(()) => {}
+                    // The view reports a corrupt state as `InvalidData`.
                     Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {
                         let error = GroupError::Damaged(error.to_string());
                         return Ok(SnapshotDone::Unsound(error));
@@ -328,9 +337,9 @@ impl SnapshotTask {
                 Ok(SnapshotDone::Saved { snapshot, removed })
             }
             Self::Keep(group, index, keep_snapshots_from) => {
-                // The log will be compacted up to `index`, so the state must really have reached it. That is checked before the
-                // flush, because the state machine may have accepted entries without applying them yet. It is checked again
-                // afterwards, because the group's state may fail during the flush.
+                // The log will be compacted up to `index`, so the state must really have reached it. That is checked twice:
+                // - Before the flush, because the state machine may have accepted entries without applying them yet.
+                // - After the flush, because the group's state may fail during it.
                 let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
                 let was_applied = is_applied();
                 let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
@@ -345,7 +354,7 @@ impl SnapshotTask {
                     let removed = remove_older(store, group, snapshot.index);
                     Ok(SnapshotDone::Restored { snapshot, removed })
                 }
-                Ok(false) => Ok(SnapshotDone::Lost(snapshot.index)),
+                Ok(false) => Ok(SnapshotDone::Lost(snapshot.index)), // the file is unusable
                 Err(StateError::Group(error)) => Ok(SnapshotDone::NotTaken(snapshot.index, error)),
                 Err(StateError::Machine(error)) => Err(error),
             },
@@ -371,7 +380,7 @@ impl SnapshotTask {
                 }
                 Err(error) => {
                     tracing::warn!(%group, %index, %error, "a snapshot cannot be checked");
-                    SnapshotDone::Verified
+                    SnapshotDone::Verified // an I/O error does not show that the file is corrupt
                 }
             }),
         }
@@ -387,7 +396,7 @@ pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
 }
 
 /// The maximum number of retries of a restore that finds the disk full. The state machine waits for free space in each attempt.
-const MAX_RESTORE_RETRIES: u32 = 10;
+const MAX_FULL_DISK_RETRIES: u32 = 10;
 
 /// Restores a group's state from a snapshot. Returns false if the snapshot's file is unusable. The snapshot at index zero has no
 /// file, and stands for the empty state.
@@ -406,10 +415,10 @@ pub fn restore<M: StateMachine>(
         return Ok(true);
     }
     let mut restored = load_and_restore(machine, store, group, snapshot);
-    for _ in 0..MAX_RESTORE_RETRIES {
+    for _ in 0..MAX_FULL_DISK_RETRIES {
         // A full disk is no fault of the snapshot's file, and space may have been freed meanwhile.
-        let is_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        if !matches!(&restored, Err(RestoreError::Snapshot(error)) if is_full(error)) {
+        let is_disk_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
+        if !matches!(&restored, Err(RestoreError::Snapshot(error)) if is_disk_full(error)) {
             break;
         }
         tracing::warn!(%group, %index, "the disk was full during the restore of a snapshot; retrying");
@@ -426,7 +435,7 @@ pub fn restore<M: StateMachine>(
     }
 }
 
-/// Opens the snapshot's file and restores the state from it. Retries after transient errors.
+/// Opens the snapshot's file and restores the state from it. Retries after transient errors, except a full disk, which the caller handles.
 fn load_and_restore<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,

@@ -1,10 +1,11 @@
 //! Tracks the free space of a disk volume, so that less important writes are refused before the disk is full.
 //!
 //! All writers consult one [`Account`]: the log, the *store* (the state machine's files), and the writers of snapshots, imports and
-//! exports. "Room" in a name means free space. A *put* is a client's write.
+//! exports. A *put* is a client's write.
 //!
 //! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities. The
-//! floor of ordinary log entries is the *reserve*, and the other floors are proportional to it. From the lowest priority up:
+//! free bytes above its floor are the priority's *room*. The floor of ordinary log entries is the *reserve*, and the other floors are
+//! proportional to it. From the lowest priority up:
 //!
 //! | Priority | Work |
 //! |---|---|
@@ -19,6 +20,15 @@
 //!
 //! The claim for a snapshot file is called a *loan*, because the account can demand the file's deletion (`loans.rs`). Lent bytes
 //! therefore still count as free for puts and log entries, and a temporary file does not block those writes.
+//!
+//! The account uses four figures for the free space, depending on the priority:
+//!
+//! | Figure | Value |
+//! |---|---|
+//! | `volume.free_bytes` | The measured free space |
+//! | `projected_free_bytes` | The measured free space, less the applied entries that the store has yet to write |
+//! | `unclaimed_bytes` | The projected free space, less the bytes that are claimed but not written yet |
+//! | `free_bytes_with_loans` | The projected free space, plus the written bytes of loans |
 //!
 //! The account has no clock, and does I/O only through the function that it is given for measuring the volume.
 //! `docs/operations/resources.md` explains the sizes of the floors.
@@ -68,7 +78,7 @@ pub struct Account {
     /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
     /// The reserve before it is scaled down for a small volume.
-    full_reserve_bytes: u64,
+    unscaled_reserve_bytes: u64,
     /// The last measurement and the claims. It is never locked during I/O.
     ledger: Mutex<Ledger>,
     /// The reserve as of the last measurement. It is atomic, like `free_bytes_with_loans`, so that client requests need no lock.
@@ -86,7 +96,7 @@ impl Account {
     ) -> Arc<Self> {
         let account = Self {
             probe: Box::new(probe),
-            full_reserve_bytes: reserve_bytes,
+            unscaled_reserve_bytes: reserve_bytes,
             ledger: Mutex::new(Ledger {
                 volume: Volume::UNLIMITED,
                 unstored_bytes: 0,
@@ -116,13 +126,15 @@ impl Account {
             ledger.volume = volume;
         }
         // The reserve never shrinks. A volume in a shared pool reports a smaller size as its neighbours fill that pool.
-        let reserve = ledger.volume.scale(self.full_reserve_bytes);
+        let reserve = ledger.volume.scale(self.unscaled_reserve_bytes);
         let reserve = reserve.max(self.reserve_bytes.load(Ordering::Relaxed));
-        // A loan may have ended during the probe, which may still have counted its file as used space. The larger of the totals before
-        // and after the probe is therefore taken.
+        // The lent bytes are the larger of the totals before and after the probe. Otherwise:
+        // 1. The probe counts a loan's file as used space.
+        // 2. The file is deleted, which removes its loan from the total.
+        // 3. The file's bytes count neither as free nor as lent.
         let lent = ledger.claims.totals().lent_bytes.max(lent_before);
         let free_bytes_with_loans =
-            loans::free_bytes_with_loans(ledger.free_bytes(), lent, reserve);
+            loans::free_bytes_with_loans(ledger.projected_free_bytes(), lent, reserve);
         self.reserve_bytes.store(reserve, Ordering::Relaxed);
         self.free_bytes_with_loans
             .store(free_bytes_with_loans, Ordering::Relaxed);
@@ -140,8 +152,8 @@ impl Account {
         self.ledger.lock().unstored_bytes = bytes;
     }
 
-    /// Sets the groups that need this node: they cannot commit without it, because each of their quorums includes a voter with a full
-    /// disk. Their entries may use the reserve, with [`Priority::Freeing`].
+    /// Sets the groups that cannot commit without this node, because they have no quorum of voters with free disk space.
+    /// Their entries may use the reserve, with [`Priority::Freeing`].
     pub fn set_dependent_groups(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().dependent_groups = groups;
     }
@@ -156,12 +168,12 @@ impl Account {
         priority.floor(self.reserve_bytes.load(Ordering::Relaxed))
     }
 
-    /// Whether the volume is above the floor of this priority, by the last measurement.
+    /// Whether work of this priority is allowed at all: by the last measurement, the free space is not below its floor.
     pub fn admits(&self, priority: Priority) -> bool {
         self.fits(priority, 0)
     }
 
-    /// Whether the volume stays above the floor of this priority after a write of `bytes`.
+    /// Whether a write of `bytes` still leaves the floor of this priority free.
     pub fn fits(&self, priority: Priority, bytes: u64) -> bool {
         self.free_bytes_for(priority) >= self.floor(priority).saturating_add(bytes)
     }
@@ -172,12 +184,11 @@ impl Account {
             .saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that count as free for this priority. The highest priorities get the measured value. The others subtract what
-    /// the store has yet to write, and the two lowest also subtract the claimed bytes. Puts and log entries add the loans.
+    /// Returns the bytes that count as free for a write of this priority that has no claim. The module's second table defines the figures.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
-            Priority::Freeing => self.ledger.lock().free_bytes(),
+            Priority::Freeing => self.ledger.lock().projected_free_bytes(),
             Priority::Entries | Priority::SharedEntries | Priority::Puts => {
                 self.free_bytes_with_loans.load(Ordering::Relaxed)
             }
@@ -198,12 +209,14 @@ impl Account {
         Claim::new(self, id)
     }
 
-    /// Returns the bytes that are available to a new claim of this priority. Unlike in [`Self::free_bytes_for`], the existing claims
-    /// also count against log entries and puts, and loans do not count as free for puts.
+    /// Returns the size of the largest new claim of this priority. A claim is treated more strictly than a write without one
+    /// ([`Self::free_bytes_for`]) in two ways:
+    /// - The existing claims also count against log entries and puts.
+    /// - Loans do not count as free for puts.
     fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
         let free_bytes = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,
-            Priority::Freeing => ledger.free_bytes(),
+            Priority::Freeing => ledger.projected_free_bytes(),
             Priority::Entries | Priority::SharedEntries => {
                 let free_bytes_with_loans = self.free_bytes_with_loans.load(Ordering::Relaxed);
                 free_bytes_with_loans.saturating_sub(ledger.claims.totals().unwritten_bytes)
@@ -219,14 +232,15 @@ impl Account {
     /// third of the free space, but no more than the floor of [`Priority::Freeing`].
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.measure().free_bytes;
-        let above_reserve = free.saturating_sub(self.floor(Priority::Puts));
-        let within_reserve = (free / 3).min(self.floor(Priority::Freeing));
-        (above_reserve / 2).max(within_reserve)
+        let above_puts_floor = free.saturating_sub(self.floor(Priority::Puts));
+        let minimum = (free / 3).min(self.floor(Priority::Freeing));
+        (above_puts_floor / 2).max(minimum)
     }
 
     /// Whether the caller should delete its spare files, such as unused log segments. It should if free space is low, or if a
-    /// claim was refused since its previous call. The caller keeps `refusals` between calls. It holds the account's count of refused
-    /// claims at the previous call, and is updated.
+    /// claim was refused since its previous call.
+    ///
+    /// `refusals` is a counter that the caller keeps between calls. Each call sets it to the account's count of refused claims.
     pub fn should_free_space(&self, refusals: &mut u64) -> bool {
         let current_refusals = self.ledger.lock().refusals;
         std::mem::replace(refusals, current_refusals) != current_refusals

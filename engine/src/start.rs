@@ -38,14 +38,15 @@ impl<M: StateMachine> Start<'_, M> {
             // Each shard gets its own sequence of random numbers.
             let seed = seed.wrapping_add(u64::from(id) << 40);
             let keeps_state = self.machine.keeps_state();
-            // Two closures below each need a handle of the state machine. `is_upkeep` tells whether a command is one of the state
-            // machine's internal commands, which hold no client data.
-            let machine = Arc::clone(self.machine);
-            let command_classifier = Arc::clone(&machine);
+            let machine_for_sizes = Arc::clone(self.machine);
+            let machine_for_commands = Arc::clone(self.machine);
             Shard::new(id, self.config.clone(), log, keeps_state, seed)
-                .with_no_client_data_predicate(move |command| command_classifier.is_upkeep(command))
+                // An upkeep command is one of the state machine's internal commands, which hold no client data.
+                .with_no_client_data_predicate(move |command| {
+                    machine_for_commands.is_upkeep(command)
+                })
                 .with_rejoin_policy(rejoin_policy)
-                .with_snapshot_bytes(move |group| machine.snapshot_bytes(group))
+                .with_snapshot_bytes(move |group| machine_for_sizes.snapshot_bytes(group))
                 .with_peer_budget(Arc::clone(peer_budget))
         };
         let mut shards: Vec<_> = (0..self.config.shards).map(new_shard).collect();
@@ -64,9 +65,10 @@ impl<M: StateMachine> Start<'_, M> {
         shard_of: impl Fn(GroupId) -> usize,
     ) -> Result<(), StartError> {
         let stored_groups = self.log.take_stored_groups();
-        let known: BTreeSet<GroupId> = stored_groups.iter().map(|stored| stored.group).collect();
+        let stored_ids: BTreeSet<GroupId> =
+            stored_groups.iter().map(|stored| stored.group).collect();
         let snapshots = self.snapshots.newest().into_iter();
-        for (group, _) in snapshots.filter(|(group, _)| !known.contains(group)) {
+        for (group, _) in snapshots.filter(|(group, _)| !stored_ids.contains(group)) {
             delete_snapshots(self.snapshots, group);
         }
         for stored in stored_groups {
@@ -84,6 +86,7 @@ impl<M: StateMachine> Start<'_, M> {
         let description = Description::decode(&stored.meta)
             .map_err(|source| StartError::Membership { group, source })?;
         if description.standing == Standing::Left {
+            // This node has left the group. The shard keeps only the record of that.
             finish_deletion(group, &**self.machine, self.snapshots)?;
             shard.restore_left(stored, description.membership);
             return Ok(());
@@ -96,16 +99,21 @@ impl<M: StateMachine> Start<'_, M> {
 
 /// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent.
 ///
-/// Installing a snapshot takes two steps: the log is reset to the snapshot's index, and then the state machine restores the file.
-/// A crash can come before or between them. This function handles the following cases:
+/// A received snapshot is installed in three steps, and a crash can come after each:
 ///
-/// - A state that ends before the log begins is restored from a snapshot. This happens after a crash before the state's last
-///   flush, or between those two steps.
-/// - If that snapshot is corrupt, the replica starts anyway, and the leader sends it another one.
-/// - A corrupt state is restored from a local snapshot. Without one, the state is emptied if the log still has all entries.
-/// - The state may include a snapshot whose membership is newer than the one in the log's description. That membership is
-///   adopted, because the configuration changes that the snapshot covers are not applied again.
-/// - Snapshots that do not match the log, because of a crash before the log's reset, are deleted.
+/// 1. Its file is stored.
+/// 2. The log is reset to the snapshot's index.
+/// 3. The state machine restores the file.
+///
+/// | Finding | Cause | Repair |
+/// |---|---|---|
+/// | A snapshot does not match the log | A crash after step 1 | The snapshot is deleted. |
+/// | The state ends before the log begins | A crash after step 2, or before a flush | The state is restored from a snapshot. |
+/// | The state is corrupt | Damage | The state is restored from a snapshot, or else emptied if the log has all entries. |
+/// | The snapshot to restore is corrupt | Damage | An older one is tried. Without one, the replica waits for the leader's. |
+///
+/// The state may also include a snapshot whose membership is newer than the one in the log's description. That membership is adopted,
+/// because the configuration changes that the snapshot covers are not applied again.
 ///
 /// # Errors
 /// Fails if the state is ahead of the log, or if the state machine as a whole has failed.
@@ -115,7 +123,8 @@ pub fn load<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
 ) -> Result<Loaded, StartError> {
-    let has_log = !stored.terms.is_empty() || stored.compacted.0 > Index::ZERO;
+    let (compacted_index, _term) = stored.compacted;
+    let has_log = !stored.terms.is_empty() || compacted_index > Index::ZERO;
     if description.standing == Standing::Lost && !has_log {
         // The replica has lost its log, and must rejoin its group. Its state and snapshots are kept until the group continues
         // without it, because they may be the only remaining copy.
@@ -128,7 +137,6 @@ pub fn load<M: StateMachine>(
         });
     }
     let group = stored.group;
-    let compacted_index = stored.compacted.0;
     // A witness is a voter without data, so there is no state to reconcile.
     if description.is_witness {
         return Ok(Loaded {
@@ -139,6 +147,7 @@ pub fn load<M: StateMachine>(
             is_renewed: false,
         });
     }
+    // `None` means that the state cannot be read.
     let stored_applied =
         tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
     let is_damaged = stored_applied.is_none();
@@ -156,20 +165,25 @@ pub fn load<M: StateMachine>(
     }
     let mut usable = usable(stored, store);
     let mut recovered = None;
-    let mut has_state = !is_damaged && compacted_index <= applied;
-    while !has_state && let Some(newest) = usable.last() {
+    // The state is ready if it is intact, and the log continues from it. Otherwise the snapshots are tried, newest first.
+    let mut is_state_ready = !is_damaged && compacted_index <= applied;
+    while !is_state_ready && let Some(newest) = usable.last() {
         let restored = restore(machine, store, group, newest);
-        if tolerate_group_error(group, "it cannot be replaced", restored)? == Some(true) {
-            has_state = true;
+        let is_restored =
+            tolerate_group_error(group, "it cannot be replaced", restored)? == Some(true);
+        if is_restored {
+            is_state_ready = true;
             applied = newest.index;
             recovered = Some(newest.index);
         } else {
             usable.pop();
         }
     }
-    if is_damaged && !has_state && compacted_index == Index::ZERO {
-        tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?; // the log has all entries
+    if is_damaged && !is_state_ready && compacted_index == Index::ZERO {
+        // The log has all entries, so the state can be rebuilt from an empty one.
+        tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?;
     }
+    // `covered` is the newest snapshot that the state includes. `newer` is that snapshot, if its membership is newer than the log's.
     let covered = usable.iter().rev().find(|s| s.index <= applied);
     let described_index = description.membership.index;
     let newer = covered.filter(|snapshot| snapshot.membership.index > described_index);
@@ -178,7 +192,7 @@ pub fn load<M: StateMachine>(
             .membership
             .replace_keeping_history(*membership.clone());
     }
-    let is_renewed = newer.is_some();
+    let is_renewed = newer.is_some(); // tells the shard to write the adopted membership to the log
     Ok(Loaded {
         description,
         applied,
@@ -209,8 +223,8 @@ pub(crate) fn finish_deletion<M: StateMachine>(
     Ok(())
 }
 
-/// Logs an error of one group with its `consequence`, and returns `None` for it, so that the other groups still start. An error
-/// of the whole state machine fails the start.
+/// Turns an error of only one group into `None`, so that the other groups still start. The error is logged, followed by the text
+/// `consequence`. An error of the whole state machine fails the start.
 fn tolerate_group_error<T, E: std::error::Error>(
     group: GroupId,
     consequence: &'static str,

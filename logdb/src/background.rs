@@ -3,14 +3,14 @@
 //! The log is a sequence of files, called *segments*. The writer appends *batches* of records to the newest one, the *active* segment.
 //! A record is *live* until a later one supersedes it. The thread has two jobs:
 //! - It frees old segments, after moving their live records to the end of the log (module `compact`).
-//! - It keeps a *pool* of preallocated files for future segments (module `reserve`).
+//! - It keeps a *pool* of preallocated files for future segments. The *reserve* manages that pool, and wakes the thread when it has work.
 //!
 //! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the lock on
 //! the log's in-memory state with the writer, so a slow read of old records delays no append.
 //!
 //! Moving the oldest segment's live records is a *rewrite*, which competes with appends for the disk. Two rules limit its cost:
-//! - A rewrite that frees space for the next segment waits until the active one is three quarters full, because many records
-//!   are superseded before then. Rewriting at a segment's start doubles the p99 latency.
+//! - If the log will exceed its size limit only with its next segment, the rewrite waits until the active segment is three quarters
+//!   full. Many records are superseded before then, and rewriting at a segment's start doubles the p99 latency.
 //! - A slowly growing log rewrites in small steps with pauses, so that appends stall less. The log may be one segment larger
 //!   meanwhile. Fast growth or a full disk ends the pauses.
 
@@ -22,12 +22,13 @@ use crate::compact::Compactor;
 use crate::reserve::PoolStatus;
 use crate::writer::Shared;
 
-/// The interval at which the thread checks the free space while the disk is full, or while the pool has or wants optional files.
+/// The interval at which the thread checks the free space. The check runs while the disk is full. It also runs if the pool may hold
+/// more files than it needs, because those files are created and deleted as the free space changes.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The log counts as growing slowly if its previous segment was active for longer than this.
 const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 
-/// The background work, done in rounds, which the code calls *turns*. A thread runs them in production. Tests call `LogDb::prepare`.
+/// The background work, done in bounded steps that are called *turns*. A thread runs them in production. Tests call `LogDb::prepare`.
 pub(crate) struct Background {
     shared: Arc<Shared>,
     pub(crate) compactor: Compactor,
@@ -44,38 +45,44 @@ impl Background {
         }
     }
 
-    /// Runs one round, with a bounded amount of each kind of work. Returns whether more work is ready. After an error the log lacks
-    /// files for its next segments, and refuses new entries until a later round succeeds.
+    /// Runs one turn, with a bounded amount of each kind of work. Returns whether more work is ready. After an error the log lacks
+    /// files for its next segments, and refuses new entries until a later turn succeeds.
     pub(crate) fn turn(&mut self) -> io::Result<bool> {
-        let has_compacted = self.compactor.turn();
+        let compactor_made_progress = self.compactor.turn();
         self.pool_status = self.shared.reserve.turn()?;
-        if self.pool_status == PoolStatus::NoSpace && !has_compacted {
+        if self.pool_status == PoolStatus::NoSpace && !compactor_made_progress {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(has_compacted || self.pool_status == PoolStatus::Growing)
+        Ok(compactor_made_progress || self.pool_status == PoolStatus::Growing)
     }
 
-    /// Runs rounds until the log is closed. This is the thread's main loop.
+    /// Runs turns until the log is closed. This is the thread's main loop.
     pub(crate) fn run(&mut self) {
         let reserve = &Arc::clone(&self.shared).reserve;
         let mut has_warned = false;
-        let (mut last_active, mut active_since, mut is_slow) = (None, Instant::now(), false);
+        let mut last_seen_segment = None;
+        let mut active_since = Instant::now();
+        let mut is_growing_slowly = false;
         while !reserve.is_stopping() {
-            let active = self.shared.state.lock().table.active().id;
-            if last_active.replace(active) != Some(active) {
-                (is_slow, active_since) = (active_since.elapsed() > SLOW_SEGMENT, Instant::now());
+            let active_segment = self.shared.state.lock().table.active().id;
+            if last_seen_segment != Some(active_segment) {
+                last_seen_segment = Some(active_segment);
+                is_growing_slowly = active_since.elapsed() > SLOW_SEGMENT;
+                active_since = Instant::now();
             }
-            self.compactor.may_throttle = is_slow && reserve.has_space();
-            let turn = self.turn();
-            if let Err(error) = &turn
+            self.compactor.may_throttle = is_growing_slowly && reserve.has_space();
+            let has_more_work = self.turn();
+            if let Err(error) = &has_more_work
                 && !has_warned
             {
                 tracing::warn!(%error, "no file for a later log segment; no new entries without free space");
             }
             // The warning is not repeated until the disk has had space for the pool again.
-            has_warned = turn.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
-            match turn {
-                Ok(true) => {} // more work is ready
+            has_warned =
+                has_more_work.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
+            match has_more_work {
+                Ok(true) => {}
+                // A complete pool needs no check of the free space, so the thread sleeps until it is woken.
                 Ok(false) if self.pool_status == PoolStatus::Complete => reserve.wait(None),
                 Ok(false) | Err(_) => reserve.wait(Some(SPACE_CHECK_INTERVAL)),
             }

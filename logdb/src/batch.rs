@@ -10,7 +10,7 @@ use crate::segment::SegmentId;
 
 /// A batch that waits for the writer thread.
 ///
-/// A batch consists of *items*, each of which describes one change of a group, such as an append or a new hard state. The appended
+/// A batch consists of *items*, each of which describes one change of a group, such as new entries or a new hard state. The
 /// entries are stored apart from the items, in *blocks*. The batch is written to a *segment*, which is one file of the log. Its
 /// layout there is: header, blocks, items, padding.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct PendingBatch {
     /// The acknowledgements to send once the batch is durable, as `(shard, ticket)`. A shard is an engine worker that appends to
     /// the log, and a ticket is the number of one of its appends. Only the newest ticket of each shard is kept.
     pub(crate) acks: Vec<(u32, u64)>,
-    /// The number of appends in the batch.
+    /// The number of the shards' appends in the batch. Each of them can change many groups.
     pub(crate) appends: u32,
     /// The number of entries in those appends.
     pub(crate) entries: u64,
@@ -84,7 +84,7 @@ impl PendingBatch {
         self.item_count > 0
     }
 
-    /// Adds an item, and its block in stored form if it has one. Returns the block's offset in the batch.
+    /// Adds an item. `block` holds the bytes to store for it, if the item has entries. Returns the block's offset in the batch.
     pub(crate) fn push(&mut self, group: GroupId, item: &Item, block: Option<&Bytes>) -> u32 {
         let offset = u32::try_from(self.buffer.len()).expect("a batch of less than 4 GiB");
         if let Some(block) = block {
@@ -93,11 +93,11 @@ impl PendingBatch {
                 self.moved_bytes += block.len() as u64;
             }
         }
-        if let Item::Append(block) = item {
-            self.entries += block.last.0 - block.first.0 + 1;
+        if let Item::Append(appended) = item {
+            self.entries += appended.last.0 - appended.first.0 + 1;
         }
         item.encode(group, &mut self.items);
-        // `seal` copies the items into the buffer while callers wait for the write. Reserving now avoids a reallocation then.
+        // `seal` will copy the items into the buffer. Callers wait for the write at that point, so the space is allocated now.
         self.buffer.reserve(self.items.len());
         self.item_count += 1;
         offset
@@ -109,11 +109,11 @@ impl PendingBatch {
         Bytes::copy_from_slice(&self.buffer[start..start + at.bytes as usize])
     }
 
-    /// Records that the append `ticket` of `shard` becomes durable with this batch. The acknowledgement is sent only then.
-    pub(crate) fn acknowledge(&mut self, shard: u32, ticket: u64) {
+    /// Counts the append `ticket` of `shard`, and queues its acknowledgement, which is sent once the batch is durable.
+    pub(crate) fn queue_ack(&mut self, shard: u32, ticket: u64) {
         self.appends += 1;
-        match self.acks.iter_mut().find(|(s, _)| *s == shard) {
-            Some(ack) => ack.1 = ticket,
+        match self.acks.iter_mut().find(|(id, _)| *id == shard) {
+            Some((_, newest_ticket)) => *newest_ticket = ticket,
             None => self.acks.push((shard, ticket)),
         }
     }
@@ -133,7 +133,7 @@ impl PendingBatch {
             synced_through,
             oldest,
             item_count: self.item_count,
-            bodies_bytes: bytes(self.buffer.len() - HEADER_BYTES),
+            bodies_bytes: bytes(self.buffer.len() - HEADER_BYTES), // the size of the blocks
             items_bytes: bytes(self.items.len()),
             file_bytes,
         }

@@ -5,8 +5,9 @@
 //! A segment is *dead* when it has no live record. Each batch header names the oldest segment that is still needed, and thereby
 //! declares all older segments unneeded.
 //!
-//! The *compactor* does this garbage collection in *turns*, which are steps of bounded size. Its work is distinct from Raft's *log
-//! compaction*, by which one group discards its old entries.
+//! The *compactor* does this garbage collection in *turns*, which are steps of bounded size. It *moves* the live records out of the
+//! oldest needed segment, the *victim*, by appending them again. Its work is distinct from Raft's *log compaction*, by which one group
+//! discards its old entries.
 //!
 //! Invariants:
 //! - **Only the oldest segment is freed**, so a record never leaves the log before the records that it supersedes. Otherwise:
@@ -29,11 +30,12 @@
 //!   3. the previous header requires segment 3, so the log can be neither opened nor repaired.
 //! - **A segment with readers is deleted instead of reused.** The readers' bytes stay valid, and occupy disk space until they
 //!   are dropped.
-//! - **The live records of the oldest segment are appended again** once the log exceeds [`SPACE_FACTOR`] times its live bytes
-//!   plus [`SPACE_SEGMENTS`] segments, so an idle group never pins disk space. An earlier rewrite would be wasted, because the
-//!   oldest segment nearly always dies by itself. A group's *small state* (hard state, metadata and last compacted entry) is
-//!   rewritten as one *checkpoint* record. Its blocks of entries are rewritten as *moved* blocks, which truncate no later entries.
-//!   Both are checked against the in-memory index under the lock that orders all writes, so no outdated record is appended.
+//! - **The victim is rewritten once the log is oversized**, so an idle group never pins disk space. The log is *oversized* when it
+//!   exceeds [`SPACE_FACTOR`] times its live bytes plus [`SPACE_SEGMENTS`] segments. An earlier rewrite would be wasted, because the
+//!   oldest segment nearly always dies by itself.
+//! - **A move changes no group's data.** A group's *small state* (hard state, metadata and last compacted entry) is moved as one
+//!   *checkpoint* record. Each block of entries becomes a `Moved` record, which unlike an append truncates no later entries. Both are
+//!   checked against the in-memory index under the lock that orders all writes, so no outdated record is appended.
 //! - **An unreadable block pins its segment only until its group discards it.** The group is notified, and continues from a
 //!   snapshot that covers the block. The segment is examined again whenever its live bytes decrease.
 
@@ -69,8 +71,21 @@ const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
 /// The length of each such pause.
 const PAUSE: Duration = Duration::from_millis(8);
 
-/// The cursor at the start of a search for live records.
-const START: (GroupId, Index) = (GroupId(0), Index(0));
+/// A position in the search for the victim's live records. The search visits the groups in order, and may take many turns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Cursor {
+    group: GroupId,
+    /// The next entry to examine. Zero means the group's beginning, which includes its small state.
+    index: Index,
+}
+
+impl Cursor {
+    /// The position before the first group. The cursor returns here when a search is finished.
+    const START: Self = Self {
+        group: GroupId(0),
+        index: Index(0),
+    };
+}
 
 /// A block to move.
 struct Move {
@@ -78,19 +93,19 @@ struct Move {
     read: BlockRead,
 }
 
-/// The records that one turn moves out of the *victim*, which is the oldest segment that is still needed.
+/// The records that one turn moves out of the victim.
 #[derive(Default)]
 struct Plan {
     moves: Vec<Move>,
     /// The groups whose small state is at least partly in the victim.
     checkpoints: Vec<GroupId>,
     /// The sequence number of the victim's last batch.
-    through: u64,
+    victim_last_batch: u64,
 }
 
 impl Plan {
     /// Returns whether the plan moves any record. If so, another turn must check whether the victim holds further live records.
-    fn found_something(&self) -> bool {
+    fn has_records(&self) -> bool {
         !self.moves.is_empty() || !self.checkpoints.is_empty()
     }
 }
@@ -98,11 +113,11 @@ impl Plan {
 /// Frees segments, with a bounded amount of work in each turn.
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
-    /// The group and the entry at which the search for live records continues.
-    cursor: (GroupId, Index),
-    /// A segment in which the last search found unreadable blocks, and its live bytes at that time. The segment is skipped until
+    /// The position at which the next turn continues the search for live records.
+    cursor: Cursor,
+    /// A victim in which the last search found unreadable blocks, as `(id, live bytes at that time)`. No new search starts until
     /// its live bytes decrease.
-    unreadable: Option<(SegmentId, u64)>,
+    unreadable_victim: Option<(SegmentId, u64)>,
     round: Round,
     /// The sequence number of the batch with the most recently moved records.
     last_move_sequence: u64,
@@ -112,12 +127,12 @@ pub(crate) struct Compactor {
     is_throttled: bool,
 }
 
-/// The progress of shrinking an oversized log. A *round* rewrites each segment once. The log can still be oversized afterwards, if
-/// its blocks fill segments poorly. The `Suspended` state then prevents the same bytes from being moved for ever.
+/// The progress of shrinking an oversized log. A *round* takes many turns, and rewrites each segment once. The log can still be
+/// oversized afterwards, if its blocks fill segments poorly. `Suspended` then keeps the same bytes from being moved for ever.
 #[derive(Debug, Clone, Copy)]
 enum Round {
     /// The log is within its size limit.
-    Done,
+    NotNeeded,
     /// Each segment up to `last` is being rewritten once.
     Rewriting { last: SegmentId },
     /// The log is still oversized after a round. The next round starts when the segment `active` is full, or the live bytes fall
@@ -133,7 +148,7 @@ impl Round {
     /// live bytes.
     fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
         match self {
-            Self::Done => Self::Rewriting { last: active },
+            Self::NotNeeded => Self::Rewriting { last: active },
             Self::Rewriting { last } if oldest > last => Self::Suspended {
                 active,
                 min_live_bytes: live.saturating_sub(segment_bytes),
@@ -151,9 +166,9 @@ impl Compactor {
     pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self {
             shared,
-            cursor: START,
-            unreadable: None,
-            round: Round::Done,
+            cursor: Cursor::START,
+            unreadable_victim: None,
+            round: Round::NotNeeded,
             last_move_sequence: 0,
             may_throttle: false,
             is_throttled: false,
@@ -177,33 +192,34 @@ impl Compactor {
         self.free_dead_segments();
         let plan = {
             let state = shared.state.lock();
-            let victim = self.victim(&state);
-            victim.map(|through| self.plan(&state, through))
+            let victim_last_batch = self.select_victim(&state);
+            victim_last_batch.map(|last_batch| self.plan(&state, last_batch))
         };
-        // An unfinished search counts as progress. If it has found nothing yet, no batch follows that would trigger
-        // the next turn.
+        // An unfinished search counts as progress, so that the caller runs another turn. A written batch usually triggers that turn,
+        // but a search that has found nothing yet writes no batch.
         let is_search_unfinished = plan.is_some_and(|plan| {
             self.execute(&plan);
-            self.cursor != START
+            self.cursor != Cursor::START
         });
-        // `put` runs the closure under the lock, and wakes the log's writer if the closure returns `Ok`.
-        let put = shared.state.put(|state| {
+        // `put` runs the closure under the lock. It wakes the log's writer if the closure returns `Ok`.
+        let put_result = shared.state.put(|state| {
             // Whether two durable headers have declared all dead segments unneeded. `oldest_confirmed` is the oldest needed
             // segment according to the second-newest durable header.
             let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
             if state.pending.is_empty() && !is_confirmed && !state.closing {
-                // No batch is pending, so an empty one is started to carry the next such header.
+                // The dead segments wait for another header, and no batch is pending. An empty batch is started to carry one.
                 state.make_pending(/* more */ 0, /* batch_bytes */ u64::MAX);
             }
             if state.pending.is_empty() {
-                return Err(()); // the writer need not be woken
+                return Err(());
             }
             Ok(())
         });
+        let is_batch_pending = put_result.is_ok();
         if self.is_throttled {
             std::thread::sleep(PAUSE);
         }
-        put.is_ok() || is_search_unfinished
+        is_batch_pending || is_search_unfinished
     }
 
     /// Frees the segments that two durable headers have declared unneeded, and tells the observer (the engine) which compacted
@@ -225,13 +241,14 @@ impl Compactor {
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
-            // `awaits_durability` means that some entries' space is already free, but their group's log compaction is not durable yet.
+            // A group's entries are reported once their segment is freed and the group's log compaction is durable.
+            // `awaits_durability` means that some entries meet only the first condition, so they must be checked again.
             if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }
-            let (first, durable) = (state.table.first_sequence(), state.durable);
-            let reclaimed = state.index.reclaiming.take_before(first, durable);
-            // A later turn reports that space, once the log compaction is durable.
+            let (first_batch, durable) = (state.table.first_sequence(), state.durable);
+            let reclaimed = state.index.reclaiming.take_before(first_batch, durable);
+            // Entries that still wait need another turn.
             state.is_compaction_due |= state.index.reclaiming.awaits_durability;
             reclaimed
         };
@@ -243,28 +260,29 @@ impl Compactor {
         }
     }
 
-    /// Returns the last sequence number of the oldest needed segment, if that segment is to be rewritten now. That is the case
-    /// during a round, which starts when the log is oversized, or will be with its next segment. Also decides whether to throttle.
-    fn victim(&mut self, state: &State) -> Option<u64> {
+    /// Decides whether this turn rewrites the victim, and updates `round` and `is_throttled`. Returns the sequence number of the
+    /// victim's last batch, or `None` if nothing is to be rewritten.
+    fn select_victim(&mut self, state: &State) -> Option<u64> {
         let active = state.table.active();
-        // Space for the next segment is freed only shortly before it is needed, because more records die by themselves meanwhile.
         let is_active_nearly_full = active.end >= active.file_bytes / 4 * 3;
         let active = active.id;
-        let needed = state.table.oldest_needed(state.durable);
-        let victim = state.table.iter().find(|s| s.id == needed)?;
-        let is_unreadable = self.unreadable == Some((victim.id, victim.live_bytes));
+        let victim_id = state.table.oldest_needed(state.durable);
+        let victim = state.table.iter().find(|s| s.id == victim_id)?;
+        let is_unreadable = self.unreadable_victim == Some((victim.id, victim.live_bytes));
         if victim.id == active || victim.live_bytes == 0 || is_unreadable {
             return None;
         }
         let (used, live) = state.table.used_and_live_bytes();
-        let segments = SPACE_SEGMENTS - u64::from(is_active_nearly_full);
+        // The next segment counts against the limit once the active one is nearly full. It does not count earlier, because more
+        // records die by themselves meanwhile.
+        let allowed_segments = SPACE_SEGMENTS - u64::from(is_active_nearly_full);
         let segment_bytes = self.shared.options.segment_bytes;
-        let allowance = segments * segment_bytes;
-        let is_too_large = used > live * SPACE_FACTOR + allowance;
-        self.round = if is_too_large {
+        let allowance = allowed_segments * segment_bytes;
+        let is_oversized = used > live * SPACE_FACTOR + allowance;
+        self.round = if is_oversized {
             self.round.next(victim.id, active, live, segment_bytes)
         } else {
-            Round::Done
+            Round::NotNeeded
         };
         let is_due = matches!(self.round, Round::Rewriting { .. });
         let is_far_behind = used > live * SPACE_FACTOR + (SPACE_SEGMENTS + 1) * segment_bytes;
@@ -272,10 +290,11 @@ impl Compactor {
         is_due.then(|| victim.last_sequence())
     }
 
-    /// Selects the live records to move in this turn, starting at the cursor. `through` is the victim's last batch.
-    fn plan(&mut self, state: &State, through: u64) -> Plan {
+    /// Selects the live records to move in this turn, and advances the cursor. A live record is in the victim if its batch's sequence
+    /// number is at most `victim_last_batch`.
+    fn plan(&mut self, state: &State, victim_last_batch: u64) -> Plan {
         let mut plan = Plan {
-            through,
+            victim_last_batch,
             ..Plan::default()
         };
         let mut bytes = 0;
@@ -284,21 +303,31 @@ impl Compactor {
         } else {
             (BYTES_PER_TURN, usize::MAX)
         };
-        let (start, first) = std::mem::replace(&mut self.cursor, START);
-        for (nth, (id, group)) in state.index.groups_from(start).enumerate() {
+        let start = std::mem::replace(&mut self.cursor, Cursor::START);
+        for (nth, (id, group)) in state.index.groups_from(start.group).enumerate() {
             if nth == GROUPS_PER_TURN || bytes > max_bytes {
-                self.cursor = (id, Index(0));
+                self.cursor = Cursor {
+                    group: id,
+                    index: Index(0),
+                };
                 break;
             }
-            let first = if id == start { first } else { Index(0) };
-            if first == Index(0) && group.has_small_state_through(through) {
+            let first = if id == start.group {
+                start.index
+            } else {
+                Index(0)
+            };
+            if first == Index(0) && group.has_small_state_through(victim_last_batch) {
                 plan.checkpoints.push(id);
             }
             // A span is the range of live entries in one stored block.
             let spans = group.spans_from(first);
-            for span in spans.filter(|s| s.at.sequence <= through) {
+            for span in spans.filter(|s| s.at.sequence <= victim_last_batch) {
                 if bytes > max_bytes || plan.moves.len() == max_blocks {
-                    self.cursor = (id, span.first);
+                    self.cursor = Cursor {
+                        group: id,
+                        index: span.first,
+                    };
                     return plan;
                 }
                 let read = state.block_read(span, span.first, span.last);
@@ -313,18 +342,18 @@ impl Compactor {
     fn execute(&mut self, plan: &Plan) {
         let mut blocks = Vec::new();
         let mut unreadable = Vec::new();
-        let mut resumed_at = self.is_throttled.then(Instant::now);
-        for from in &plan.moves {
-            if resumed_at.is_some_and(|at| at.elapsed() > THROTTLED_READ_TIME)
+        let mut reading_since = self.is_throttled.then(Instant::now);
+        for planned in &plan.moves {
+            if reading_since.is_some_and(|at| at.elapsed() > THROTTLED_READ_TIME)
                 && self.shared.reserve.may_pause()
             {
                 std::thread::sleep(PAUSE);
-                resumed_at = Some(Instant::now());
+                reading_since = Some(Instant::now());
             }
-            match from.read.load(from.group) {
+            match planned.read.load(planned.group) {
                 Ok(block) => {
                     let packed = Packed::new(&block, self.shared.options.compression);
-                    blocks.push((from, packed));
+                    blocks.push((planned, packed));
                 }
                 Err(LogError::Io(error)) if is_shortage(&*error) => {
                     tracing::warn!(%error, "the log is not made smaller now");
@@ -332,7 +361,7 @@ impl Compactor {
                 }
                 Err(error) => {
                     tracing::error!(%error, "a live block cannot be moved: its group is to give it up");
-                    unreadable.push((from.group, from.read.last));
+                    unreadable.push((planned.group, planned.read.last));
                 }
             }
         }
@@ -342,13 +371,14 @@ impl Compactor {
         if state.closing || state.fenced.is_some() {
             return; // no further batch will be written
         }
-        for (from, packed) in blocks {
-            self.move_block(&mut state, from, &packed);
+        for (planned, packed) in blocks {
+            self.move_block(&mut state, planned, &packed);
         }
         for id in &plan.checkpoints {
             let group = state.index.group(*id);
             // The group may have been removed, or its state written again, since the plan was made.
-            let Some(group) = group.filter(|g| g.has_small_state_through(plan.through)) else {
+            let Some(group) = group.filter(|g| g.has_small_state_through(plan.victim_last_batch))
+            else {
                 continue;
             };
             let item = Item::Checkpoint(group.state.clone());
@@ -360,14 +390,15 @@ impl Compactor {
             .pending
             .back()
             .map_or(self.last_move_sequence, |batch| batch.sequence);
-        if has_unreadable && self.cursor == START {
-            let needed = state.table.oldest_needed(state.durable);
-            let oldest = state.table.iter().find(|segment| segment.id == needed);
-            self.unreadable = oldest.map(|segment| (segment.id, segment.live_bytes));
+        if has_unreadable && self.cursor == Cursor::START {
+            let victim_id = state.table.oldest_needed(state.durable);
+            let victim = state.table.iter().find(|segment| segment.id == victim_id);
+            self.unreadable_victim = victim.map(|segment| (segment.id, segment.live_bytes));
         }
-        state.is_compaction_due |= self.cursor != START || plan.found_something();
+        state.is_compaction_due |= self.cursor != Cursor::START || plan.has_records();
     }
 
+    /// Tells the observer of unreadable blocks, each given as its group and its last index.
     fn report_unreadable(&self, blocks: Vec<(GroupId, Index)>) {
         let observer = self.shared.observer.lock().clone();
         for (group, last) in blocks {
@@ -378,21 +409,21 @@ impl Compactor {
     }
 
     /// Appends a copy of a block to the pending batch, if the index still points to the original.
-    fn move_block(&self, state: &mut State, from: &Move, packed: &Packed) {
-        let group = state.index.group(from.group);
+    fn move_block(&self, state: &mut State, planned: &Move, packed: &Packed) {
+        let group = state.index.group(planned.group);
         let mut spans = group
             .into_iter()
-            .flat_map(|g| g.spans_from(from.read.first));
+            .flat_map(|g| g.spans_from(planned.read.first));
         // The block may have been truncated, compacted or removed since the plan was made. The next turn then examines it again.
-        let unchanged = spans.next().is_some_and(|s| {
-            (s.at, s.first, s.last) == (from.read.at, from.read.first, from.read.last)
+        let is_unchanged = spans.next().is_some_and(|s| {
+            (s.at, s.first, s.last) == (planned.read.at, planned.read.first, planned.read.last)
         });
         drop(spans);
-        if unchanged {
+        if is_unchanged {
             let bytes = packed.bytes.len() as u64;
             state.make_pending(bytes, self.shared.options.batch_bytes);
             let item = Item::Moved(packed.item);
-            state.push(from.group, &item, Some(&packed.bytes));
+            state.push(planned.group, &item, Some(&packed.bytes));
         }
     }
 }

@@ -58,13 +58,13 @@ pub(crate) struct Walk<'a> {
     /// The earlier repairs, whose holes the walk skips.
     earlier_repairs: &'a Repairs,
     /// The segments that the log still needs, in order.
-    ids: Vec<SegmentId>,
+    segment_ids: Vec<SegmentId>,
     /// All valid headers, in log order.
     headers: Vec<FoundHeader>,
     /// All batches up to this sequence number are known to have been durable.
     durable_through: u64,
-    /// The sequence number of the last batch that the walk has passed.
-    last: Option<u64>,
+    /// The sequence number of the last batch that the walk has passed, whether intact or lost. `None` before the first batch.
+    last_passed: Option<u64>,
     findings: Findings,
 }
 
@@ -77,8 +77,8 @@ pub(crate) struct Findings {
     pub(crate) end: u64,
     pub(crate) regions: Vec<DamagedRegion>,
     pub(crate) evidence: BTreeMap<GroupId, Evidence>,
-    /// The sequence numbers of the batches with corrupt blocks, keyed by the segment id and the offset of the batch.
-    pub(crate) sequences: BTreeMap<(u64, u64), u64>,
+    /// Maps the `(segment id, offset)` of each batch with corrupt blocks to its sequence number.
+    pub(crate) batches_with_corrupt_blocks: BTreeMap<(u64, u64), u64>,
 }
 
 impl<'a> Walk<'a> {
@@ -88,40 +88,40 @@ impl<'a> Walk<'a> {
         scanner: &'a Scanner<'a>,
         earlier_repairs: &'a Repairs,
     ) -> Result<Self, Error> {
-        let all = scanner.segment_ids()?;
+        let stored_ids = scanner.segment_ids()?;
         let mut headers = Vec::new();
-        for &id in &all {
+        for &id in &stored_ids {
             let reader = scanner.load(id)?;
             headers.append(&mut headers_of(&reader));
             reader.check_read()?;
         }
         // Each header names the oldest segment that the log needed when the batch was written.
-        let oldest = headers.iter().map(|seen| seen.header.oldest);
+        let oldest = headers.iter().map(|found| found.header.oldest);
         let oldest = oldest
             .max()
             .unwrap_or_default()
             .max(earlier_repairs.oldest());
-        let ids: Vec<_> = all.into_iter().filter(|id| *id >= oldest).collect();
+        let segment_ids: Vec<_> = stored_ids.into_iter().filter(|id| *id >= oldest).collect();
         // Segment ids are consecutive, and start at 1.
-        for (id, expected) in ids.iter().zip(oldest.0.max(1)..) {
+        for (id, expected) in segment_ids.iter().zip(oldest.0.max(1)..) {
             if id.0 != expected && !headers.is_empty() {
                 let segment = SegmentId(expected);
                 return Err(Error::MissingSegment { segment });
             }
         }
-        let durable_through = headers.iter().map(|seen| seen.header.synced_through);
+        let durable_through = headers.iter().map(|found| found.header.synced_through);
         let durable_through = durable_through
             .max()
             .unwrap_or(0)
             .max(earlier_repairs.through());
-        headers.retain(|seen| seen.segment >= oldest);
+        headers.retain(|found| found.segment >= oldest);
         Ok(Self {
             scanner,
             earlier_repairs,
-            ids,
+            segment_ids,
             headers,
             durable_through,
-            last: None,
+            last_passed: None,
             findings: Findings {
                 oldest,
                 ..Findings::default()
@@ -131,35 +131,35 @@ impl<'a> Walk<'a> {
 
     /// Walks over all needed segments, and returns the findings.
     pub(crate) fn run(mut self) -> Result<Findings, Error> {
-        for id in self.ids.clone() {
+        for id in self.segment_ids.clone() {
             let reader = self.scanner.load(id)?;
             let mut offset = 0;
             while offset < reader.len() {
-                let next = self.step(&reader, offset);
+                let next_offset = self.step(&reader, offset);
                 reader.check_read()?;
-                let Some(next) = next? else {
+                let Some(next_offset) = next_offset? else {
                     break;
                 };
-                offset = next;
+                offset = next_offset;
             }
         }
-        self.findings.end = self.last.unwrap_or_default();
+        self.findings.end = self.last_passed.unwrap_or_default();
         Ok(self.findings)
     }
 
     /// Examines the batch or corrupt region at `offset`. Returns the next offset, or `None` if the segment ends here.
     fn step(&mut self, reader: &SegmentReader, offset: u64) -> Result<Option<u64>, Error> {
         let segment = reader.generation.segment;
-        let found = reader.find_at(offset, self.earlier_repairs);
-        let is_next = |sequence| self.last.is_none_or(|last| sequence == last + 1);
-        let damage = match found {
-            Ok(Region::Batch(batch)) if is_next(batch.header.sequence) => {
+        let region = reader.find_at(offset, self.earlier_repairs);
+        let is_expected = |sequence| self.last_passed.is_none_or(|last| sequence == last + 1);
+        let damage = match region {
+            Ok(Region::Batch(batch)) if is_expected(batch.header.sequence) => {
                 let sequence = batch.header.sequence;
                 for record in &batch.records {
-                    let seen = self.findings.evidence.entry(record.group).or_default();
+                    let evidence = self.findings.evidence.entry(record.group).or_default();
                     match record.item {
-                        Item::Append(_) => seen.appended_in = sequence,
-                        Item::Remove => seen.removed_in = sequence,
+                        Item::Append(_) => evidence.appended_in = sequence,
+                        Item::Remove => evidence.removed_in = sequence,
                         Item::Meta(_)
                         | Item::CompactTo { .. }
                         | Item::TruncateFrom(_)
@@ -168,11 +168,12 @@ impl<'a> Walk<'a> {
                         | Item::Moved(_) => {}
                     }
                 }
-                self.last = Some(sequence);
+                self.last_passed = Some(sequence);
                 return Ok(Some(offset + batch.header.padded_bytes()));
             }
-            Ok(Region::Hole { first, next, end }) if is_next(first) => {
-                self.last = Some(next - 1);
+            // A hole of an earlier repair. It held the batches `first..next`, and ends at offset `end`.
+            Ok(Region::Hole { first, next, end }) if is_expected(first) => {
+                self.last_passed = Some(next - 1);
                 return Ok(Some(end));
             }
             Ok(_) => Damage::new("batches before this one are missing"),
@@ -180,34 +181,37 @@ impl<'a> Walk<'a> {
         };
         // The expected batch is not here. The walk resumes at the first valid header from here on that is not older than that batch.
         let here = (segment, offset);
-        let expected = self.last.map(|last| last + 1);
-        let next = self.headers.iter().find(|seen| {
-            (seen.segment, seen.offset) >= here && Some(seen.header.sequence) >= expected
+        let expected_sequence = self.last_passed.map(|last| last + 1);
+        let next_header = self.headers.iter().find(|found| {
+            (found.segment, found.offset) >= here
+                && Some(found.header.sequence) >= expected_sequence
         });
-        let next = next.copied();
+        let next_header = next_header.copied();
         // The first lost batch is the expected one. If the walk has passed no batch yet, it is derived from the next valid header:
         // that header's own batch if the header is here, and otherwise the batch before it.
-        let first_lost = expected.or_else(|| {
-            let seen = next?;
-            let is_here = (seen.segment, seen.offset) == here;
-            Some(seen.header.sequence - u64::from(!is_here))
+        let first_lost = expected_sequence.or_else(|| {
+            let found = next_header?;
+            let is_here = (found.segment, found.offset) == here;
+            Some(found.header.sequence - u64::from(!is_here))
         });
         if first_lost.is_none_or(|first| first > self.durable_through) {
             return Ok(None); // no batch from here on is known to have been durable, so this is the end of the log, perhaps torn
         }
-        let Some((loss, end)) = self.loss(reader, offset, &damage, next)? else {
+        let Some((loss, end_offset)) = self.determine_loss(reader, offset, &damage, next_header)?
+        else {
             return Ok(None);
         };
-        self.last = match (&loss, next) {
+        self.last_passed = match (&loss, next_header) {
             (Loss::Bytes { next_sequence, .. }, _) => Some(next_sequence - 1),
-            (Loss::Blocks { .. }, Some(seen)) => {
-                let sequence = seen.header.sequence;
+            // Only blocks are lost, so `next_header` is the header of the batch at `offset`.
+            (Loss::Blocks { .. }, Some(found)) => {
+                let sequence = found.header.sequence;
                 self.findings
-                    .sequences
+                    .batches_with_corrupt_blocks
                     .insert((segment.0, offset), sequence);
                 Some(sequence)
             }
-            (Loss::Blocks { .. }, None) => self.last,
+            (Loss::Blocks { .. }, None) => self.last_passed,
         };
         let hole = Hole {
             segment: segment.0,
@@ -215,29 +219,29 @@ impl<'a> Walk<'a> {
             loss,
         };
         self.findings.regions.push(DamagedRegion { hole, damage });
-        Ok(Some(end))
+        Ok(Some(end_offset))
     }
 
     /// Returns the loss that starts at `offset`, and the offset at which it ends. Returns `None` if nothing is lost
-    /// here and the log continues in the next segment. `next` is the next valid header.
-    fn loss(
+    /// here and the log continues in the next segment. `next_header` is the first valid header at or after `offset`.
+    fn determine_loss(
         &self,
         reader: &SegmentReader,
         offset: u64,
         damage: &Damage,
-        next: Option<FoundHeader>,
+        next_header: Option<FoundHeader>,
     ) -> Result<Option<(Loss, u64)>, Error> {
         let segment = reader.generation.segment;
         let length = reader.len();
         let Some(FoundHeader {
-            segment: next_segment,
-            offset: next_offset,
+            segment: header_segment,
+            offset: header_offset,
             header,
-        }) = next
+        }) = next_header
         else {
-            // No valid header follows, so only an earlier repair can have raised `durable_through` this far. The rest of the segment
-            // is lost, with all batches up to that one.
-            let first_sequence = self.last.map_or(1, |last| last + 1);
+            // No valid header follows, yet `step` has found that a durable batch is missing. Only an earlier repair can have recorded
+            // that batch as durable. The rest of the segment is lost, with all batches up to `durable_through`.
+            let first_sequence = self.last_passed.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
                 first_sequence,
@@ -245,7 +249,10 @@ impl<'a> Walk<'a> {
             };
             return Ok(Some((loss, length)));
         };
-        let first_sequence = self.last.map_or(header.sequence, |last| last + 1);
+        // The batch that should start at `offset`.
+        let first_sequence = self.last_passed.map_or(header.sequence, |last| last + 1);
+        let is_in_sequence = header.sequence == first_sequence;
+        // The result if all bytes up to offset `end` are lost, and with them the batches `first_sequence..next_sequence`.
         let lost_bytes = |end, next_sequence| {
             let loss = Loss::Bytes {
                 end,
@@ -254,43 +261,44 @@ impl<'a> Walk<'a> {
             };
             Ok(Some((loss, end)))
         };
-        if next_segment == segment {
-            let batch_end = (offset + header.padded_bytes()).min(length);
-            return match (next_offset == offset, header.sequence == first_sequence) {
-                // The header at `offset` is valid and in sequence, but the batch's items are corrupt. The whole batch is lost.
-                (true, true) if damage.blocks.is_empty() => {
-                    lost_bytes(batch_end, first_sequence + 1)
-                }
-                // Only some blocks of entries in this batch are corrupt.
-                (true, true) => {
-                    let mut offsets = damage.blocks.clone();
-                    if let Some(Loss::Blocks {
-                        offsets: known_offsets,
-                    }) = self.earlier_repairs.loss_at(segment, offset)
-                    {
-                        offsets.extend(known_offsets);
-                    }
-                    Ok(Some((Loss::Blocks { offsets }, batch_end)))
-                }
+        if header_segment == segment {
+            if header_offset != offset {
+                // All bytes up to the next valid header are lost.
+                return lost_bytes(header_offset, header.sequence);
+            }
+            if !is_in_sequence {
                 // The header skips sequence numbers, but no corrupt bytes precede it that could have held those batches.
-                (true, false) => Err(Error::Corrupt {
+                return Err(Error::Corrupt {
                     segment,
                     offset,
                     groups: damage.groups.clone(),
-                }),
-                // All bytes up to the next valid header are lost.
-                (false, _) => lost_bytes(next_offset, header.sequence),
-            };
+                });
+            }
+            let batch_end = (offset + header.padded_bytes()).min(length);
+            if damage.blocks.is_empty() {
+                // The header is valid and no block is reported as corrupt, so the items are corrupt. The whole batch is lost.
+                return lost_bytes(batch_end, first_sequence + 1);
+            }
+            // Only some blocks of entries in this batch are lost, including those that an earlier repair has recorded.
+            let mut offsets = damage.blocks.clone();
+            if let Some(Loss::Blocks {
+                offsets: known_offsets,
+            }) = self.earlier_repairs.loss_at(segment, offset)
+            {
+                offsets.extend(known_offsets);
+            }
+            return Ok(Some((Loss::Blocks { offsets }, batch_end)));
         }
         // The next valid header is in a later segment.
-        let starts_next_segment = next_segment == segment.next() && next_offset == 0;
-        if offset > 0 && (!starts_next_segment || header.sequence == first_sequence) {
-            // The segment ends here. Any missing batches are attributed to the start of the next segment.
+        let header_starts_next_segment = header_segment == segment.next() && header_offset == 0;
+        if offset > 0 && (!header_starts_next_segment || is_in_sequence) {
+            // The segment ends here. Either no batch is missing, or the next segment does not start with a valid header. The missing
+            // batches are then attributed to the start of that segment.
             return Ok(None);
         }
         // The rest of this segment is lost. If the next segment starts with a valid header, all missing batches were here. Otherwise
         // this hole gets an empty range of batches, and a later hole accounts for them.
-        let next_sequence = if starts_next_segment {
+        let next_sequence = if header_starts_next_segment {
             header.sequence
         } else {
             first_sequence
@@ -302,10 +310,10 @@ impl<'a> Walk<'a> {
 fn headers_of(reader: &SegmentReader) -> Vec<FoundHeader> {
     let segment = reader.generation.segment;
     let headers = reader.headers();
-    let seen = headers.map(|(offset, header)| FoundHeader {
+    let found = headers.map(|(offset, header)| FoundHeader {
         segment,
         offset,
         header,
     });
-    seen.collect()
+    found.collect()
 }

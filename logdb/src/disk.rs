@@ -183,22 +183,22 @@ impl FsDisk {
         options.mode(0o600).custom_flags(libc::O_NOFOLLOW);
         let file = options.open(&path)?;
         // `fallocate` detects a full disk before anything is written, and makes the extents contiguous.
-        let made = match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes)
-        {
-            Ok(()) => prepare(&file, /* is_reserved */ true),
-            Err(Errno::OPNOTSUPP) => prepare(&file, /* is_reserved */ false),
-            Err(errno) => Err(errno.into()),
-        };
-        if let Err(error) = made.and_then(|()| file.sync_all()) {
+        let prepared =
+            match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
+                Ok(()) => prepare(&file, /* is_reserved */ true),
+                Err(Errno::OPNOTSUPP) => prepare(&file, /* is_reserved */ false),
+                Err(errno) => Err(errno.into()),
+            };
+        if let Err(error) = prepared.and_then(|()| file.sync_all()) {
             std::fs::remove_file(&path)?;
             return Err(error);
         }
         self.syncs.inc();
-        Ok(self.file(file, None))
+        Ok(self.wrap_file(file, None))
     }
 
     /// Wraps an open file. `direct` is an optional second descriptor of it, for synchronous direct writes.
-    fn file(&self, file: File, direct: Option<File>) -> Arc<dyn DiskFile> {
+    fn wrap_file(&self, file: File, direct: Option<File>) -> Arc<dyn DiskFile> {
         let syncs = self.syncs.clone();
         Arc::new(FsFile {
             file,
@@ -209,18 +209,18 @@ impl FsDisk {
 
     /// Fills the file with zeros, with direct I/O if possible. Only direct writes are throttled by `pause`.
     fn write_zeros(&self, file: &File, bytes: u64, pause: &dyn Fn(u64)) -> io::Result<()> {
-        // `&drop` serves as a `pause` callback that does nothing, here and below.
-        let buffered = || Self::write_pieces(file, bytes, &drop);
+        let write_buffered = || Self::write_pieces(file, bytes, &no_pause);
         if self.writes == Writes::Buffered {
-            return buffered();
+            return write_buffered();
         }
-        // Buffered zeros would all reach the disk at once, at the sync, and the log's batches would wait behind them.
+        // Direct I/O is preferred. Buffered zeros would all reach the disk at once, at the sync, and the log's batches would
+        // wait behind them.
         let flags = fcntl_getfl(file)?;
-        let direct = fcntl_setfl(file, flags | OFlags::DIRECT).map_err(io::Error::from);
-        let direct = direct.and_then(|()| Self::write_pieces(file, bytes, pause));
+        let enabled = fcntl_setfl(file, flags | OFlags::DIRECT).map_err(io::Error::from);
+        let written = enabled.and_then(|()| Self::write_pieces(file, bytes, pause));
         fcntl_setfl(file, flags)?;
-        match direct {
-            Err(error) if is_unsupported(&error) => buffered(),
+        match written {
+            Err(error) if is_unsupported(&error) => write_buffered(),
             written => written,
         }
     }
@@ -250,7 +250,7 @@ impl Disk for FsDisk {
     }
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        self.create_slowly(name, bytes, &drop)
+        self.create_slowly(name, bytes, &no_pause)
     }
 
     fn create_slowly(
@@ -267,7 +267,7 @@ impl Disk for FsDisk {
             if is_reserved {
                 Ok(())
             } else {
-                self.write_zeros(file, bytes, &drop)
+                self.write_zeros(file, bytes, &no_pause)
             }
         })
     }
@@ -276,14 +276,14 @@ impl Disk for FsDisk {
         let mut options = OpenOptions::new();
         // `create_new` never follows a symbolic link, and never opens an existing file.
         let options = options.read(true).write(true).create_new(true).mode(0o600);
-        Ok(self.file(options.open(self.dir.join(name))?, None))
+        Ok(self.wrap_file(options.open(self.dir.join(name))?, None))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let write = self.access == Access::ReadWrite;
         let mut options = OpenOptions::new();
         let file = options.read(true).write(write).open(self.dir.join(name))?;
-        Ok(self.file(file, None))
+        Ok(self.wrap_file(file, None))
     }
 
     fn open_durable(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -293,13 +293,13 @@ impl Disk for FsDisk {
         let path = self.dir.join(name);
         let file = OpenOptions::new().read(true).write(true).open(&path)?;
         let mut options = OpenOptions::new();
-        options.write(true).custom_flags(DIRECT);
+        options.write(true).custom_flags(SYNC_DIRECT_FLAGS);
         let direct = match options.open(&path) {
             Ok(direct) => Some(direct),
             Err(error) if is_unsupported(&error) => None,
             Err(error) => return Err(error),
         };
-        Ok(self.file(file, direct))
+        Ok(self.wrap_file(file, direct))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -334,9 +334,12 @@ impl Disk for FsDisk {
 }
 
 /// The open flags for synchronous direct writes. Such a write makes its data durable, and only the metadata needed to read it.
-/// The constants come from libc because rustix's `DSYNC` is `O_SYNC` on Linux. That flag also syncs each write's timestamp, which
+/// The constants come from libc because rustix's `DSYNC` is `O_SYNC` on Linux. `O_SYNC` also syncs each write's timestamp, which
 /// costs a journal commit for every batch.
-const DIRECT: i32 = libc::O_DIRECT | libc::O_DSYNC;
+const SYNC_DIRECT_FLAGS: i32 = libc::O_DIRECT | libc::O_DSYNC;
+
+/// A `pause` callback for writes that are not throttled.
+fn no_pause(_written_bytes: u64) {}
 
 /// Returns whether the file system rejected direct I/O, in general or for this alignment.
 fn is_unsupported(error: &io::Error) -> bool {
@@ -348,7 +351,7 @@ fn is_unsupported(error: &io::Error) -> bool {
 
 struct FsFile {
     file: File,
-    /// A second descriptor of the file, opened with [`DIRECT`].
+    /// A second descriptor of the file, opened with [`SYNC_DIRECT_FLAGS`].
     direct: Option<File>,
     syncs: Counter,
 }
@@ -379,13 +382,13 @@ impl DiskFile for FsFile {
 
     fn write_durable_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.syncs.inc();
-        let written = self.direct.as_ref().map(|d| d.write_all_at(bytes, offset));
-        match written {
-            // Direct I/O was rejected, possibly after a short write that ended within a page. The buffered write below repeats
-            // all bytes.
-            Some(Err(error)) if is_unsupported(&error) => {}
-            Some(written) => return written,
-            None => {}
+        if let Some(direct) = &self.direct {
+            match direct.write_all_at(bytes, offset) {
+                // Direct I/O was rejected, possibly after a short write that ended within a page. The buffered write below repeats
+                // all bytes.
+                Err(error) if is_unsupported(&error) => {}
+                written => return written,
+            }
         }
         self.file.write_all_at(bytes, offset)?;
         self.file.sync_data()

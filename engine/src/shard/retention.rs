@@ -8,9 +8,9 @@
 //!
 //! The entries that are kept only for peers are the group's **backlog**. [`PeerBudget`] limits the backlogs of the whole node.
 //!
-//! A new snapshot file is a **loan** from the node's [account of free disk space](crate::space). The account treats the file's
-//! bytes as free, and **recalls** the loan when it needs them. The file must then be deleted. A replica that needs the file to
-//! repair its own state tries to end the loan, after which the bytes count as used.
+//! The disk space of a new snapshot file is a **loan** from the node's [account of free disk space](crate::space). The account still
+//! counts these bytes as free, because it can **recall** the loan when space runs short. The file must then be deleted. A replica that
+//! needs the file to repair its own state tries to **end** the loan instead: the file stays, and its bytes count as used.
 //!
 //! About once a second, a **sweep** visits the replicas that retain data, and deletes what is no longer needed. Each shard (an
 //! event loop that runs many groups) sweeps its own replicas. A sweep does not wake idle groups.
@@ -53,108 +53,110 @@ struct Sweep {
 #[derive(Debug, Default)]
 pub(super) struct Retention {
     /// The index up to which the log will be compacted once no peer needs the entries.
-    compaction_target: Index,
+    deferred_compaction_end: Index,
     /// The highest index of a local snapshot file, including received files that were not installed. Zero if there is no file.
     newest_file_index: Index,
     /// The index of the snapshot that the state machine has last restored.
-    restored: Index,
-    /// Sweeps since a file was last used.
-    idle_sweeps: u32,
+    restored_index: Index,
+    /// The number of sweeps since one of the replica's files was last used.
+    sweeps_since_file_use: u32,
     /// Whether a peer was sent a snapshot, and has not caught up yet.
     was_snapshot_sent: bool,
-    /// Whether one of the replica's files may still be a loan.
-    may_be_loan: bool,
+    /// Whether the space of one of the replica's files may still be a loan. Each use of a file sets it, and ending the loans clears it.
+    may_have_loan: bool,
 }
 
 impl Retention {
     /// Records that a snapshot file was found, written, received or requested.
     pub fn on_file_used(&mut self, index: Index) {
         self.newest_file_index = self.newest_file_index.max(index);
-        self.may_be_loan = self.newest_file_index > Index::ZERO;
-        self.idle_sweeps = 0;
+        self.may_have_loan = self.newest_file_index > Index::ZERO;
+        self.sweeps_since_file_use = 0;
     }
 
-    /// Records that the files before this index were deleted.
+    /// Records that the files before `first_kept` were deleted.
     pub fn on_files_deleted(&mut self, first_kept: Index) {
         if self.newest_file_index < first_kept {
             self.newest_file_index = Index::ZERO;
-            self.may_be_loan = false;
+            self.may_have_loan = false;
         }
     }
 
     /// Records that a snapshot transfer to a peer has started.
     pub fn on_transfer(&mut self) {
         self.was_snapshot_sent = true;
-        self.idle_sweeps = 0;
+        self.sweeps_since_file_use = 0;
     }
 
-    /// Records that a snapshot has replaced the state. The compaction target is reset, because the snapshot may be older.
+    /// Records that a snapshot has replaced the state. The deferred compaction is cancelled, because the snapshot may end
+    /// before `deferred_compaction_end`.
     pub fn on_restore(&mut self, index: Index) {
-        self.restored = index;
-        self.compaction_target = Index::ZERO;
+        self.restored_index = index;
+        self.deferred_compaction_end = Index::ZERO;
     }
 }
 
 impl<P, R> Replica<P, R> {
     /// Compacts the log up to `end`, but keeps the entries that live peers need. Later sweeps compact those.
-    pub(super) fn compact_when_unneeded(&mut self, turn: &mut Turn<P, R>, end: Index) {
-        self.retention.compaction_target = self.retention.compaction_target.max(end);
+    pub(super) fn compact_as_peers_allow(&mut self, turn: &mut Turn<P, R>, end: Index) {
+        self.retention.deferred_compaction_end = self.retention.deferred_compaction_end.max(end);
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
     }
 
     /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs.
     pub(super) fn compaction_limit_for_peers(&self) -> Index {
-        self.needed_indexes().min().unwrap_or(Index(u64::MAX))
+        self.peer_resume_indexes().min().unwrap_or(Index(u64::MAX))
     }
 
     /// Whether the next sweep must visit this replica.
     pub(super) fn needs_sweep(&self, turn: &Turn<P, R>) -> bool {
         self.has_backlog()
             || self.retention.was_snapshot_sent
-            || self.retention.may_be_loan
+            || self.retention.may_have_loan
             // `reservation` holds the disk space and the transfer slot for the next snapshot file.
             || self.reservation.needs_sweep()
             || self.has_unneeded_file(turn)
     }
 
-    /// Returns, for each live peer, the index after which it needs the log.
+    /// Returns the *resume index* of each live peer: the peer needs the entries after that index.
     ///
-    /// That is the peer's own position, if the log can continue from there. Otherwise the peer needs a snapshot, and it is the index
-    /// of the newest snapshot. If the log cannot continue from that either, the peer is omitted.
-    fn needed_indexes(&self) -> impl Iterator<Item = Index> {
+    /// - A peer that can catch up from the log resumes at its own position.
+    /// - Any other peer needs a snapshot first, and resumes at the index of the newest snapshot.
+    /// - A peer is omitted if the log cannot continue from that snapshot either.
+    fn peer_resume_indexes(&self) -> impl Iterator<Item = Index> {
         let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
         } else {
             LIVE_PEER_ELECTION_TIMEOUTS
         };
-        // The log can continue only from a snapshot at this index or later.
-        let min_snapshot_index = self.raft.log().state_floor();
-        let newest = self.snapshots.newest().map(|snapshot| snapshot.index);
+        // The entries after this index are in the log, and readable.
+        let min_resume_index = self.raft.log().state_floor();
+        let snapshot_index = self.snapshots.newest().map(|snapshot| snapshot.index);
         self.raft
             .live_peers(election_timeouts)
             .filter_map(move |peer| {
-                let mut starts = peer.needed().into_iter().chain(newest);
-                starts.find(|&index| index >= min_snapshot_index)
+                let mut candidates = peer.needed().into_iter().chain(snapshot_index);
+                candidates.find(|&index| index >= min_resume_index)
             })
     }
 
-    /// Returns the index up to which the log would be compacted if no peer needed it.
-    fn compaction_target(&self) -> Index {
+    /// Returns the backlog's last index: the log would be compacted up to there if no peer needed it.
+    fn backlog_end(&self) -> Index {
         self.retention
-            .compaction_target
+            .deferred_compaction_end
             .min(self.snapshots.durable_index())
     }
 
     /// Whether the log has entries that only peers need. A replica that waits for its state to be restored has no backlog.
     fn has_backlog(&self) -> bool {
-        self.compaction_target() >= self.raft.log().first() && !self.awaits_state()
+        self.backlog_end() >= self.raft.log().first() && !self.awaits_state()
     }
 
-    /// Compacts the backlog, but keeps the entries after `needed_index`. Returns whether the log became shorter.
-    fn compact_backlog_up_to(&mut self, turn: &mut Turn<P, R>, needed_index: Index) -> bool {
+    /// Compacts the backlog, but keeps the entries after `limit`. Returns whether the log became shorter.
+    fn compact_backlog_up_to(&mut self, turn: &mut Turn<P, R>, limit: Index) -> bool {
         let first = self.raft.log().first();
-        if self.has_backlog() && needed_index >= first {
-            self.compact(turn, self.compaction_target().min(needed_index));
+        if self.has_backlog() && limit >= first {
+            self.compact(turn, self.backlog_end().min(limit));
         }
         self.raft.log().first() > first
     }
@@ -162,7 +164,7 @@ impl<P, R> Replica<P, R> {
     /// Returns the backlog's size for the [`PeerBudget`], or `None` if there is no backlog.
     fn backlog(&self, turn: &Turn<P, R>) -> Option<Backlog> {
         self.has_backlog().then(|| {
-            let (first, last) = (self.raft.log().first(), self.compaction_target());
+            let (first, last) = (self.raft.log().first(), self.backlog_end());
             let entries = last.0 - first.0 + 1;
             // An estimate of one entry's size, in case the log cannot report the total.
             let estimated_entry_bytes =
@@ -177,15 +179,16 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Compacts the entries that only the slowest peer needs. Returns whether the log became shorter.
+    /// Compacts the entries that only the slowest peer needs, so that this peer needs a snapshot. Returns whether the log became shorter.
     fn compact_past_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
         let first = self.raft.log().first();
-        // The slowest peer needs the log from its first entry on. Find the next slowest, which permits some compaction.
-        let next = self
-            .needed_indexes()
-            .filter(|&needed_index| needed_index >= first)
+        // The slowest peer still needs the log's first entry, so its resume index is before `first`. The filter skips that peer.
+        let next_slowest = self
+            .peer_resume_indexes()
+            .filter(|&resume_index| resume_index >= first)
             .min();
-        let has_compacted = self.compact_backlog_up_to(turn, next.unwrap_or(Index(u64::MAX)));
+        let has_compacted =
+            self.compact_backlog_up_to(turn, next_slowest.unwrap_or(Index(u64::MAX)));
         if has_compacted {
             tracing::info!(group = %self.group, "the entries for lagging peers exceed the node's budget: the slowest peer gets a snapshot");
             self.retention.was_snapshot_sent &= self.has_backlog();
@@ -193,15 +196,20 @@ impl<P, R> Replica<P, R> {
         has_compacted
     }
 
-    /// Whether the replica has a snapshot file that its own state does not depend on. There are two cases:
-    /// - The file is newer than the replica's own snapshot, because it was received but not installed.
-    /// - The replica needs no file at all (`saves_by_flush`): a flush makes its state durable, and a peer can replace that state.
-    fn has_unneeded_file(&self, turn: &Turn<P, R>) -> bool {
-        let last = self.retention.newest_file_index;
-        last > self.snapshots.index() || (last > Index::ZERO && self.saves_by_flush(turn))
+    /// Whether the newest file was received but not installed, and is therefore newer than the replica's own snapshot.
+    fn has_uninstalled_file(&self) -> bool {
+        self.retention.newest_file_index > self.snapshots.index()
     }
 
-    /// Whether another voter is known to have the state up to `index`. It is not enough that the membership lists another voter:
+    /// Whether the replica has a snapshot file that its own state does not depend on. A replica that `saves_by_flush` depends on no
+    /// file: a flush makes its state durable, and a peer can replace that state.
+    fn has_unneeded_file(&self, turn: &Turn<P, R>) -> bool {
+        let has_file = self.retention.newest_file_index > Index::ZERO;
+        self.has_uninstalled_file() || (has_file && self.saves_by_flush(turn))
+    }
+
+    /// Whether another voter is known to have the state up to `index`. A voter that is merely listed in the membership does not
+    /// count. Otherwise:
     /// 1. A group that was imported from a snapshot file gets a second voter, which fails before it receives that snapshot.
     /// 2. This replica deletes the file.
     /// 3. Damage to this replica's state can no longer be repaired.
@@ -209,7 +217,7 @@ impl<P, R> Replica<P, R> {
         let raft = &self.raft;
         let has_remote_leader = raft.leader().is_some_and(|leader| leader != raft.node());
         let max_lag = 0;
-        // On a follower, the leader has the state. A leader looks for a voter with data that has reached `index`.
+        // On a follower, the leader has the state. A leader looks for a voter that stores data (`may_lead`) and has reached `index`.
         has_remote_leader
             || raft.progress().any(|(id, peer)| {
                 raft.configuration().may_lead(id) && peer.is_within_lag(index, max_lag)
@@ -222,20 +230,20 @@ impl<P, R> Replica<P, R> {
         self.pass_skipped_ticks(turn.ticks);
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
-        // A transfer stalls if the peer keeps refusing the file. That file does not count as in use while another snapshot waits
-        // for disk space.
-        let must_free_space = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
+        // A file is in use while a peer or this replica waits for it. The exception is a file that the peer keeps refusing (a stalled
+        // transfer), if any group's snapshot waits for disk space.
+        let should_give_up_file = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
         let is_file_in_use = (self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS)
-            && !must_free_space)
+            && !should_give_up_file)
             || self.awaits_state();
         let is_peer_behind =
             self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
         retention.was_snapshot_sent &= is_peer_behind;
-        retention.idle_sweeps = if is_file_in_use {
+        retention.sweeps_since_file_use = if is_file_in_use {
             0
         } else {
-            retention.idle_sweeps.saturating_add(1)
+            retention.sweeps_since_file_use.saturating_add(1)
         };
         if retention.newest_file_index > Index::ZERO {
             self.expire_files(turn, sweep);
@@ -253,7 +261,9 @@ impl<P, R> Replica<P, R> {
         {
             return;
         }
-        let idle = sweep.period.saturating_mul(self.retention.idle_sweeps);
+        let unused_time = sweep
+            .period
+            .saturating_mul(self.retention.sweeps_since_file_use);
         // A file is obsolete if the log has been compacted beyond it, so that no replica can continue from it.
         let is_obsolete = file_index < log.first().prev();
         let account = &turn.peer_budget.account;
@@ -261,16 +271,17 @@ impl<P, R> Replica<P, R> {
             true // the account needs the file's space back
         } else if self.saves_by_flush(turn) {
             // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
-            is_obsolete || (idle >= sweep.grace && self.other_voter_has_state(file_index))
-        } else if self.has_unneeded_file(turn) {
-            // The newest file was received but not installed. Write a new file, which replaces both it and the replica's own.
-            self.save_fallback(turn);
+            is_obsolete || (unused_time >= sweep.grace && self.other_voter_has_state(file_index))
+        } else if self.has_uninstalled_file() {
+            // A new snapshot is written. It replaces both the uninstalled file and the replica's own, so nothing is deleted here.
+            self.start_fallback_snapshot(turn);
             false
-        } else if self.retention.may_be_loan && !idle.is_zero() {
-            // The replica needs the file to repair its own state, so the file should stop being a loan. If the disk has too little
+        } else if self.retention.may_have_loan && !unused_time.is_zero() {
+            // The replica needs the file to repair its own state, so it tries to end the loan. If the disk has too little
             // space for that, the file is deleted after the grace period.
-            self.retention.may_be_loan = !account.end_loans(self.group);
-            self.retention.may_be_loan && idle >= sweep.grace
+            let has_ended_loans = account.end_loans(self.group);
+            self.retention.may_have_loan = !has_ended_loans;
+            !has_ended_loans && unused_time >= sweep.grace
         } else {
             // Otherwise only an obsolete file is deleted, and only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
@@ -280,10 +291,10 @@ impl<P, R> Replica<P, R> {
             return;
         }
         // The state must be durable before the files are deleted. A state that was restored from this file already is.
-        if file_index == self.retention.restored && self.failure().is_none() {
+        if file_index == self.retention.restored_index && self.failure().is_none() {
             self.delete_restored_files(turn, file_index);
         } else {
-            self.flush(turn, file_index.next()); // deletes the files once the state is durable
+            self.start_flush(turn, file_index.next()); // deletes the files once the state is durable
         }
     }
 }
@@ -297,7 +308,7 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Makes exactly these groups behave as if the disk were full.
+    /// Makes these groups refuse new entries, as if the disk were full. The set replaces the previous one.
     #[doc(hidden)]
     pub fn decline_entries(&mut self, groups: Arc<BTreeSet<GroupId>>) {
         self.turn.groups_treated_as_full = groups;
@@ -326,12 +337,12 @@ impl<P, R> Shard<P, R> {
             },
             any_snapshot_lacks_space: !turn.peer_budget.groups_waiting_for_space().is_empty(),
         };
-        let mut waiting = Vec::new();
+        let mut waiting_for_space = Vec::new();
         for group in std::mem::take(&mut self.turn.groups_to_sweep) {
             self.with_replica(group, |replica, turn| {
                 replica.sweep(turn, sweep);
                 if replica.reservation.lacks_space {
-                    waiting.push(group);
+                    waiting_for_space.push(group);
                 }
                 if replica.needs_sweep(turn) {
                     turn.groups_to_sweep.insert(group);
@@ -340,8 +351,8 @@ impl<P, R> Shard<P, R> {
         }
         self.turn
             .peer_budget
-            .report_waiting_for_space(self.id, waiting);
-        // Each pass gives up one more peer of each group that exceeds the budget.
+            .report_waiting_for_space(self.id, waiting_for_space);
+        // Each call compacts past one more peer of each group that exceeds the budget.
         while self.enforce_budget() {}
     }
 

@@ -5,7 +5,7 @@
 //!
 //! The state of thousands of groups does not fit into the CPU cache. Each replica therefore handles all its steps together, and
 //! its effects (messages, writes and so on) are collected right afterwards. The steps of one replica keep their order. Rare kinds
-//! of input bypass the queue. The shard runs the queue before each rare input, so that this input cannot overtake a step.
+//! of input bypass the queue. The shard runs the queued steps before each rare input, so that this input cannot overtake a step.
 
 use bytes::Bytes;
 
@@ -20,8 +20,10 @@ use crate::types::{GroupId, Index};
 
 /// The minimum capacity to which the queue shrinks, as a number of steps.
 const MIN_CAPACITY: usize = 64;
-/// The number of groups whose entries in the table of replicas are prefetched together. Steps are prefetched as many ranges ahead.
+/// The number of groups whose entries in the table of replicas are prefetched together.
 const LOOKUP_BATCH: usize = 16;
+/// The first step of a `StepRange` is prefetched this many ranges before it runs.
+const STEP_PREFETCH_DISTANCE: usize = 16;
 
 /// An input for one replica. `P` is the client that waits for a proposal, and `R` the client that waits for a read.
 pub(super) enum Step<P, R> {
@@ -104,17 +106,17 @@ impl<P, R> Replica<P, R> {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Runs the queued steps now. Their effects are collected at the end of the turn.
+    /// Runs the queued steps, but leaves the collection of their effects to the end of the turn.
     pub(super) fn run_steps(&mut self) {
         if !self.queue.steps.is_empty() {
             self.run_queue(|replica, turn| turn.dirty.push(replica.group));
         }
     }
 
-    /// Runs each replica's steps, and then calls `finish` on it.
+    /// Runs each replica's steps, and then calls `finish` on that replica.
     ///
-    /// Each replica is marked as dirty (it has effects to collect), but is not added to the turn's list of dirty replicas,
-    /// [`Turn::dirty`]. `finish` must either collect the replica's effects, or add the replica to that list.
+    /// The replica is *dirty* at that point: it has effects to collect. `finish` must either collect them, or add the replica to
+    /// [`Turn::dirty`], the list of replicas whose effects are collected later.
     pub(super) fn run_queue(
         &mut self,
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
@@ -124,37 +126,38 @@ impl<P, R> Shard<P, R> {
         let mut remaining_groups = queue
             .ranges
             .chunk_by(|left, right| left.group == right.group);
-        // The loop prefetches the data of later iterations into the CPU cache, which affects only the speed. It first prefetches
-        // table entries, then the replicas that they point to, and then steps. The table entries start at the fourth group, because
-        // `Replicas::prefetch` looks up the next three groups itself.
+        // `Replicas::prefetch` looks up the next three groups itself, so the prefetching of table entries starts at the fourth.
         let mut groups_to_look_up = remaining_groups
             .clone()
             .skip(3)
             .map(|ranges| ranges[0].group);
         let mut ranges_done = 0_usize;
         for (groups_done, ranges) in remaining_groups.clone().enumerate() {
+            // The data of later iterations is prefetched into the CPU cache in three parts, which affect only the speed.
+            // 1. The entries in the table of replicas.
             if groups_done % LOOKUP_BATCH == 0 {
                 self.groups
                     .prefetch_table_entries(groups_to_look_up.by_ref().take(LOOKUP_BATCH));
             }
+            // 2. The replicas of the groups after this one.
             remaining_groups.next();
             self.groups
                 .prefetch(remaining_groups.clone().map(|ranges| ranges[0].group));
-            // Load upcoming steps and their messages into the CPU cache.
+            // 3. The steps of later ranges, and their messages.
             for _ in ranges {
-                let step = |distance: usize| {
+                let step_ahead = |distance: usize| {
                     queue
                         .steps
                         .get(queue.ranges.get(ranges_done + distance)?.start)
                 };
-                step(LOOKUP_BATCH).inspect(|step| prefetch::value(*step));
-                prefetch::messages(|distance| match step(distance)? {
+                step_ahead(STEP_PREFETCH_DISTANCE).inspect(|step| prefetch::value(*step));
+                prefetch::messages(|distance| match step_ahead(distance)? {
                     Step::Message(envelope) => Some(&envelope.message),
                     _ => None,
                 });
                 ranges_done += 1;
             }
-            // Run this group's steps. A `Visit` is left in the place of each.
+            // Run this group's steps. Each is moved out of the queue, and a `Visit` is left as a placeholder.
             let group = ranges[0].group;
             let positions = ranges.iter().flat_map(|range| range.start..range.end);
             let steps = positions

@@ -1,8 +1,11 @@
 //! Decides when a replica creates a snapshot and compacts its log, and installs the snapshots that a leader sends.
 //!
-//! The log can be compacted once the state machine's state is durable. A **save** makes it durable, in one of two ways: it writes a
-//! snapshot file, or it **flushes** a state machine that persists its own state. If a flushed state becomes corrupt, a peer sends a
-//! snapshot. A replica without a peer that could do so also writes a snapshot file, its **fallback**, to rebuild its state from.
+//! The log can be compacted once the state machine's state is durable. A **save** makes it durable, and is one of two operations:
+//! - A **snapshot** writes the state to a file.
+//! - A **flush** makes a state machine that persists its own state write it to disk. No file is created.
+//!
+//! If a flushed state becomes corrupt, a peer sends a snapshot. A replica without a peer that could do so keeps a snapshot file of its
+//! own to rebuild its state from. That file is its **fallback**.
 //!
 //! ```text
 //! enough entries are applied ─▶ a snapshot file is written, or the state is flushed ─▶ the log is compacted
@@ -13,8 +16,8 @@
 //! of one iteration of the event loop (the [`Shard`]), and collects its output. A **witness** is a voter without state, whose entries
 //! have no payloads.
 //!
-//! A snapshot must have the membership as of its last entry. No snapshot is therefore created while the core has a membership change
-//! that the state machine has not reached.
+//! A snapshot must have the membership as of its last entry. No save therefore starts while the core has a membership change that the
+//! state machine has not reached.
 
 use super::fetches::Fetches;
 use super::membership::{AppendedChange, changed_nodes};
@@ -32,7 +35,7 @@ use crate::space::{Priority, Purpose};
 use crate::traits::{GroupWrite, LogError};
 use crate::types::{GroupId, Index};
 
-/// The delay before a failed snapshot is retried, in election timeouts.
+/// The delay before a failed save is retried, in election timeouts.
 const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 
 /// The snapshot state of one replica.
@@ -44,21 +47,22 @@ pub(super) struct Snapshots {
     flushed_index: Index,
     /// Whether a save, which is either a snapshot or a flush, is in progress.
     is_save_running: bool,
-    /// The first tick in which a snapshot may be created.
+    /// The first tick in which a save may start. A failed save sets it.
     paused_until: u64,
     /// The bytes submitted to the apply stage since the last save.
     bytes_since_save: u64,
-    /// The index before which the most recent flush task deletes the snapshot files.
-    deletes_before: Index,
-    /// The index that a snapshot must cover to be useful to a waiting peer.
-    needed_by_peer: Index,
-    /// The number of entries to keep, if an immediate compaction was requested.
+    /// The most recent flush deletes the snapshot files before this index.
+    keep_files_from: Index,
+    /// The lowest index that a snapshot must cover to be useful to a waiting peer. Zero if no peer waits.
+    min_index_for_peer: Index,
+    /// The number of applied entries to keep, while a compaction that `shorten_log` has requested is pending.
     requested_log_length: Option<u64>,
-    /// Whether the last save was a flush, successful or not. A snapshot for a peer then goes before the next flush.
-    last_was_flush: bool,
+    /// Whether the last save was a flush, successful or not. If so, a due snapshot for a peer starts before the next flush.
+    was_last_save_flush: bool,
     /// Whether the state machine is restoring a snapshot.
     is_restoring: bool,
-    /// The snapshot to restore next. Two concurrent restores could finish in the wrong order, and leave the older state.
+    /// The snapshot that waits for the running restore. Two concurrent restores could finish in the wrong order, and leave the
+    /// older state.
     restore_next: Option<Snapshot>,
 }
 
@@ -72,17 +76,17 @@ impl Snapshots {
         }
     }
 
-    /// Returns the number of running snapshot tasks.
+    /// Returns the number of running saves and restores.
     pub fn running_tasks(&self) -> u32 {
         u32::from(self.is_save_running) + u32::from(self.is_restoring)
     }
 
-    /// Whether snapshots are paused at this tick, because the last attempt failed.
+    /// Whether saves are paused at this tick, because the last attempt failed.
     pub fn is_paused(&self, tick: u64) -> bool {
         tick < self.paused_until
     }
 
-    /// Returns the first tick in which a snapshot may be created.
+    /// Returns the first tick in which a save may start.
     pub fn paused_until_mut(&mut self) -> &mut u64 {
         &mut self.paused_until
     }
@@ -138,7 +142,7 @@ impl Source for ReplicaSource<'_> {
         let newest = self.snapshots.newest.clone();
         let found = newest.filter(|snapshot| snapshot.index >= from);
         if found.is_none() {
-            self.snapshots.needed_by_peer = self.snapshots.needed_by_peer.max(from);
+            self.snapshots.min_index_for_peer = self.snapshots.min_index_for_peer.max(from);
         }
         found
     }
@@ -189,8 +193,8 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Counts bytes that are submitted to the apply stage, and starts a snapshot if one is now due.
-    pub(super) fn count_submitted_bytes(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
+    /// Counts bytes that were submitted to the apply stage, and starts a save if one is now due.
+    pub(super) fn on_bytes_submitted(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
         self.snapshots.bytes_since_save += bytes as u64;
         self.maybe_save(turn);
     }
@@ -204,7 +208,7 @@ impl<P, R> Replica<P, R> {
         let entries_since_save = submitted_index.0.saturating_sub(durable_index.0);
         let is_log_long = entries_since_save >= turn.config.snapshot_entries
             || bytes_since_save >= turn.config.snapshot_bytes;
-        // A snapshot writes the whole state, so a larger state waits for a longer log.
+        // A snapshot writes the whole state, so a larger state waits for a longer log. A flush never waits for that.
         let is_worth_cost = || {
             self.saves_by_flush(turn)
                 || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
@@ -221,32 +225,32 @@ impl<P, R> Replica<P, R> {
     pub(super) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
         let is_compaction_due = self.is_compaction_due(turn);
         let submitted_index = self.raft.log().applying();
-        let needed_by_peer = self.snapshots.needed_by_peer;
-        let is_needed_by_peer =
-            self.snapshots.index() < needed_by_peer && needed_by_peer <= submitted_index;
-        let is_save_due = is_compaction_due || is_needed_by_peer || self.lacks_fallback();
+        let min_index_for_peer = self.snapshots.min_index_for_peer;
+        let is_peer_snapshot_due =
+            self.snapshots.index() < min_index_for_peer && min_index_for_peer <= submitted_index;
+        let is_save_due = is_compaction_due || is_peer_snapshot_due || self.lacks_fallback();
         if !is_save_due || self.savable_index(turn).is_none() {
             return;
         }
         let saves_by_flush = self.saves_by_flush(turn);
         let is_flush_due = is_compaction_due && saves_by_flush;
-        // If both are due, flushes and snapshots for a peer alternate. A snapshot that cannot be written must not block compaction,
+        // A flush and a snapshot for a peer alternate if both are due. A snapshot that cannot be written must not block compaction,
         // and the constant flushes of a busy group must not block the peer's snapshot.
-        if is_needed_by_peer && (self.snapshots.last_was_flush || !is_flush_due) {
+        if is_peer_snapshot_due && (self.snapshots.was_last_save_flush || !is_flush_due) {
             // A snapshot for a peer needs disk space, and one of the node's limited slots for transfers.
             if self.reserve_for_transfer(turn) {
-                return self.save_with_reservation(turn);
+                return self.start_reserved_snapshot(turn);
             }
             if !self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) {
-                self.snapshots.needed_by_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
+                self.snapshots.min_index_for_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
         }
         if is_flush_due {
-            self.flush(turn, self.next_compacted_index());
+            self.start_flush(turn, self.oldest_useful_snapshot_index());
         } else if is_compaction_due || self.lacks_fallback() {
-            let has_started = self.save_fallback(turn);
+            let has_started = self.start_fallback_snapshot(turn);
             if is_compaction_due && !has_started {
-                self.flush_without_fallback(turn);
+                self.maybe_flush_without_fallback(turn);
             }
         }
     }
@@ -258,41 +262,42 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to write the file from which the replica can rebuild its state. Returns false if there is no disk space, or if no
     /// snapshot can start now.
-    pub(super) fn save_fallback(&mut self, turn: &mut Turn<P, R>) -> bool {
+    pub(super) fn start_fallback_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
         let purpose = if self.lacks_fallback() {
-            Purpose::NewFallback
+            Purpose::NewFallback // the log is compacted already, so this file frees no space
         } else {
             Purpose::Fallback
         };
         let is_reserved =
             self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
         if is_reserved {
-            self.save_with_reservation(turn);
+            self.start_reserved_snapshot(turn);
         }
         is_reserved
     }
 
-    /// Handles a due compaction for which no fallback could be started. A persistent state is flushed instead, so that the log can be
-    /// compacted. That makes an existing fallback useless, so it waits until the disk is almost too full for client writes, unless the
-    /// replica has no usable fallback anyway. Without this flush:
+    /// Flushes a persistent state as a last resort, when a compaction is due but no new fallback could be started. Without this flush:
     /// 1. The disk has no space for another copy of the state.
     /// 2. The log grows until the disk is full.
     /// 3. Deleting data does not help, because the log still cannot be compacted.
-    fn flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
+    ///
+    /// The compaction after the flush makes the old fallback useless. A replica that still has a usable fallback therefore flushes only
+    /// when the disk is almost full.
+    fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // The account tracks the free disk space. `floor` is the free space below which it refuses a kind of work. `Puts` are client
-        // writes. `Spare` files are optional, so their floor is higher. The disk counts as almost full below that higher floor.
+        // The account tracks the free disk space, and refuses each kind of work below that work's `floor`. The disk is almost full if
+        // client writes (`Puts`) have less than `margin` left: the distance from their floor up to the highest one.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.is_state_persistent
             && (self.lacks_fallback() || !account.fits(Priority::Puts, margin))
         {
-            self.flush(turn, self.next_compacted_index());
+            self.start_flush(turn, self.oldest_useful_snapshot_index());
         }
     }
 
     /// Starts a snapshot for which disk space is reserved. Releases that space if the snapshot does not start.
-    fn save_with_reservation(&mut self, turn: &mut Turn<P, R>) {
-        self.save(turn);
+    fn start_reserved_snapshot(&mut self, turn: &mut Turn<P, R>) {
+        self.start_snapshot(turn);
         if !self.snapshots.is_save_running {
             self.reservation.on_save_ended();
         }
@@ -301,7 +306,7 @@ impl<P, R> Replica<P, R> {
     /// Compacts the log down to `retained_entries` applied entries, without waiting for the thresholds.
     fn shorten_log(&mut self, turn: &mut Turn<P, R>, retained_entries: u64) {
         let log = self.raft.log();
-        let is_durable = self.snapshots.index() >= log.applying();
+        let is_snapshot_current = self.snapshots.index() >= log.applying();
         if self.is_witness {
             self.compact(
                 turn,
@@ -309,7 +314,7 @@ impl<P, R> Replica<P, R> {
             );
         } else {
             self.snapshots.requested_log_length = Some(retained_entries);
-            if is_durable && !self.saves_by_flush(turn) {
+            if is_snapshot_current && !self.saves_by_flush(turn) {
                 self.compact_after_save(turn, self.snapshots.index());
             } else {
                 self.maybe_save(turn);
@@ -326,29 +331,29 @@ impl<P, R> Replica<P, R> {
         (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
     }
 
-    /// Returns the index up to which the log will be compacted after a requested compaction, as far as the peers' needs allow.
-    /// Without a request, returns the index up to which it is compacted now.
-    fn next_compacted_index(&self) -> Index {
+    /// Returns the index of the oldest snapshot from which the log can still continue, which is the last compacted index. A pending
+    /// request of `shorten_log` counts as done, as far as the peers' needs allow.
+    fn oldest_useful_snapshot_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
-        let end = Index(retained_entries.map_or(0, |retained_entries| {
+        let requested_end = Index(retained_entries.map_or(0, |retained_entries| {
             log.applying().0.saturating_sub(retained_entries)
         }));
         log.first()
             .prev()
-            .max(end.min(self.compaction_limit_for_peers()))
+            .max(requested_end.min(self.compaction_limit_for_peers()))
     }
 
-    /// Flushes all entries that were submitted to the apply stage, so that the log can be compacted. The snapshot files before
-    /// `delete_before` are deleted, and are no longer offered to peers.
-    pub(super) fn flush(&mut self, turn: &mut Turn<P, R>, delete_before: Index) {
+    /// Starts a flush of all entries that were submitted to the apply stage, unless no save can start now. The snapshot files before
+    /// `keep_files_from` are no longer offered to peers, and are deleted after the flush.
+    pub(super) fn start_flush(&mut self, turn: &mut Turn<P, R>, keep_files_from: Index) {
         if let Some(index) = self.savable_index(turn) {
             self.snapshots.bytes_since_save = 0;
-            self.submit_flush(turn, index, delete_before);
+            self.submit_flush(turn, index, keep_files_from);
         }
     }
 
-    /// Deletes the snapshot files up to the index `restored`. A restored state is already durable, so the task gets index zero, and
-    /// flushes nothing.
+    /// Deletes the snapshot files up to the index `restored`, from which the state was restored. That state is already durable, so the
+    /// flush task gets index zero, which makes it only delete files.
     pub(super) fn delete_restored_files(&mut self, turn: &mut Turn<P, R>, restored: Index) {
         if self.savable_index(turn).is_some() {
             self.snapshots.flushed_index = self.snapshots.flushed_index.max(restored);
@@ -356,33 +361,33 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Submits the task that flushes the state up to `index`, and then deletes the snapshot files before `delete_before`.
-    fn submit_flush(&mut self, turn: &mut Turn<P, R>, index: Index, delete_before: Index) {
+    /// Submits the task that flushes the state up to `index`, and then deletes the snapshot files before `keep_files_from`.
+    fn submit_flush(&mut self, turn: &mut Turn<P, R>, index: Index, keep_files_from: Index) {
         let snapshots = &mut self.snapshots;
         snapshots.is_save_running = true;
-        snapshots.last_was_flush = true;
-        snapshots.deletes_before = delete_before;
-        if snapshots.needed_by_peer <= snapshots.index() {
-            snapshots.needed_by_peer = Index::ZERO;
+        snapshots.was_last_save_flush = true;
+        snapshots.keep_files_from = keep_files_from;
+        if snapshots.min_index_for_peer <= snapshots.index() {
+            snapshots.min_index_for_peer = Index::ZERO; // the need was met, and deleting the file must not revive it
         }
         snapshots
             .newest
-            .take_if(|newest| newest.index < delete_before);
-        // The variant `Keep` means: flush the state, and keep only the files from `delete_before` on.
-        let task = ApplyTask::Keep(self.group, index, delete_before);
+            .take_if(|newest| newest.index < keep_files_from);
+        // The variant `Keep` means: flush the state, and keep only the files from `keep_files_from` on.
+        let task = ApplyTask::Keep(self.group, index, keep_files_from);
         turn.out.apply.push(task);
     }
 
-    /// Creates a snapshot at an operator's request. The newest file may be up to date already, and then serves as the result, so its
-    /// deletion is postponed.
-    pub(super) fn save_on_request(&mut self, turn: &mut Turn<P, R>) {
+    /// Starts a snapshot at an operator's request. If the newest file is up to date, no new one is written, and the operator gets that
+    /// file. It is therefore marked as used, which postpones its deletion.
+    pub(super) fn snapshot_on_request(&mut self, turn: &mut Turn<P, R>) {
         self.retention.on_file_used(self.snapshots.index());
-        self.save(turn);
+        self.start_snapshot(turn);
     }
 
     /// Starts a snapshot of all entries that were submitted to the apply stage. Does nothing if the newest snapshot covers them,
     /// or if none can start now.
-    fn save(&mut self, turn: &mut Turn<P, R>) {
+    fn start_snapshot(&mut self, turn: &mut Turn<P, R>) {
         let Some(index) = self.savable_index(turn) else {
             return;
         };
@@ -397,7 +402,7 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.snapshots.is_save_running = true;
-        self.snapshots.last_was_flush = false;
+        self.snapshots.was_last_save_flush = false;
         self.snapshots.bytes_since_save = 0;
         let membership = self.raft.membership().clone();
         let snapshot = Snapshot {
@@ -408,12 +413,14 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Replaces the snapshot that has waited for a worker with one of the current state, because entries may have been applied
-    /// meanwhile. Returns false if no snapshot can start now. The save counts as running in both cases, until the worker reports.
-    fn restart_save(&mut self, turn: &mut Turn<P, R>) -> bool {
-        self.snapshots.is_save_running = false;
-        self.save(turn);
-        std::mem::replace(&mut self.snapshots.is_save_running, true)
+    /// Starts the pending snapshot again from the current state, because entries may have been applied while it waited for a worker.
+    /// Returns whether it has started.
+    fn restart_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
+        self.snapshots.is_save_running = false; // otherwise `start_snapshot` would do nothing
+        self.start_snapshot(turn);
+        let has_started = self.snapshots.is_save_running;
+        self.snapshots.is_save_running = true; // the worker reports an outcome in both cases, and only that ends the save
+        has_started
     }
 
     /// Compacts a witness's log when it is long. A witness has no state, so it needs no snapshot first.
@@ -456,7 +463,7 @@ impl<P, R> Replica<P, R> {
         let requested_log_length = self.snapshots.requested_log_length.take();
         let retained_entries = requested_log_length.unwrap_or(turn.config.retain_entries);
         let end = Index(index.0.saturating_sub(retained_entries));
-        self.compact_when_unneeded(turn, end);
+        self.compact_as_peers_allow(turn, end);
         self.mark_dirty(turn); // the shard must collect this replica's effects
         self.compact_unreadable(turn);
     }
@@ -465,6 +472,7 @@ impl<P, R> Replica<P, R> {
     fn on_snapshot_done(&mut self, turn: &mut Turn<P, R>, done: SnapshotDone) {
         let group = self.group;
         match done {
+            // A snapshot or a flush has failed.
             SnapshotDone::NotSaved => {
                 let pause = RETRY_ELECTION_TIMEOUTS * u64::from(turn.config.limits.election_ticks);
                 self.snapshots.is_save_running = false;
@@ -475,8 +483,8 @@ impl<P, R> Replica<P, R> {
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_save_running = false;
                 let index = snapshot.index;
-                if self.snapshots.needed_by_peer <= index {
-                    self.snapshots.needed_by_peer = Index::ZERO; // if the file is deleted, the peer requests a new one
+                if self.snapshots.min_index_for_peer <= index {
+                    self.snapshots.min_index_for_peer = Index::ZERO; // if the file is deleted, the peer requests a new one
                 }
                 self.record_snapshot(snapshot);
                 self.raft.on_snapshot_saved();
@@ -491,10 +499,11 @@ impl<P, R> Replica<P, R> {
                 let newest = &mut self.snapshots.newest;
                 newest.take_if(|newest| removed.contains(&newest.index));
                 self.retention
-                    .on_files_deleted(self.snapshots.deletes_before);
+                    .on_files_deleted(self.snapshots.keep_files_from);
                 turn.emit_snapshots_deleted(group, &removed);
-                // Index zero means that the task only deleted files, unless no entry has been applied at all.
-                if index > Index::ZERO || self.raft.log().applying() == Index::ZERO {
+                // `delete_restored_files` uses index zero, and flushes nothing. A real flush has that index only if nothing was applied.
+                let has_flushed = index > Index::ZERO || self.raft.log().applying() == Index::ZERO;
+                if has_flushed {
                     self.compact_after_save(turn, index);
                 }
             }
@@ -506,7 +515,7 @@ impl<P, R> Replica<P, R> {
             }
             // The state machine has failed to restore the snapshot.
             SnapshotDone::NotTaken(index, error) => {
-                self.step(turn, Input::SnapshotLost(index));
+                self.step(turn, Input::SnapshotLost(index)); // tells the core that it needs another snapshot
                 self.on_state_failed(turn, index, error);
                 self.finish_restore(turn);
             }
@@ -524,7 +533,6 @@ impl<P, R> Replica<P, R> {
                 self.finish_restore(turn);
             }
             // The file to restore is corrupt or unreadable.
-            // `Input::SnapshotLost` tells the core that it needs another snapshot.
             SnapshotDone::Lost(index) => {
                 self.step(turn, Input::SnapshotLost(index));
                 self.finish_restore(turn);
@@ -542,7 +550,7 @@ impl<P, R> Replica<P, R> {
         if !self.snapshots.is_save_running {
             self.reservation.on_save_ended();
         }
-        self.maybe_save(turn); // another snapshot may have become due meanwhile
+        self.maybe_save(turn); // another save may have become due meanwhile
     }
 
     /// Moves the core's messages to the turn's output. `InstallSnapshot` messages go into a separate list, to be sent with their
@@ -561,8 +569,8 @@ impl<P, R> Replica<P, R> {
         turn.out.send.append(envelopes);
     }
 
-    /// Handles a peer's message that came without a snapshot file. Only a witness accepts such an `InstallSnapshot`, because it would
-    /// erase the state of any other replica.
+    /// Handles a peer's message that came without a snapshot file. An `InstallSnapshot` without its file would erase the replica's state,
+    /// so only a witness accepts one.
     pub(super) fn on_message(&mut self, turn: &mut Turn<P, R>, envelope: Envelope) {
         if let Message::InstallSnapshot { snapshot } = &envelope.message {
             if self.is_witness || self.snapshot_makes_witness(snapshot) {
@@ -607,8 +615,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles a snapshot that the core has accepted. `write` resets the log, and gets the snapshot's membership too, so that both are
-    /// stored atomically. `batch` lists the work that waits until `write` is durable.
+    /// Handles a snapshot that the core has accepted. `write` is the log write that resets the log. The snapshot's membership is
+    /// added to it, so that the reset and the membership are stored atomically. `batch` lists the work that waits until `write` is durable.
     pub(super) fn on_install(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -618,16 +626,16 @@ impl<P, R> Replica<P, R> {
     ) {
         self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
-        // `transitions` tracks the membership changes in progress. The snapshot supersedes the apply tasks that they hold back, and
-        // all changes up to its index. The callers of those changes get their responses now.
+        // `transitions` tracks the membership changes in progress. The snapshot supersedes all changes up to its index, so their
+        // callers get their responses now. It also supersedes the apply tasks that were held back for a change.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
-        let later = self
+        let later_changes = self
             .transitions()
             .appended_changes
             .split_off(&snapshot.index.next());
-        let superseded =
-            std::mem::replace(&mut self.transitions().appended_changes, later).into_values();
+        let superseded = std::mem::replace(&mut self.transitions().appended_changes, later_changes)
+            .into_values();
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_response));
@@ -684,12 +692,15 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// Handles a worker's report that it is ready to write the group's pending snapshot. If no snapshot can start now, the task
-    /// `Postpone` makes the worker report that, which ends the save.
-    pub(super) fn on_begin_save(&mut self, group: GroupId) {
+    /// Lets a worker write the group's pending snapshot:
+    /// 1. `start_snapshot` has queued the snapshot for the workers.
+    /// 2. A worker becomes free, and asks for the current state. That request arrives here.
+    /// 3. The worker gets a snapshot of the current state, or the task `Postpone` if none can start now.
+    /// 4. The worker reports its outcome, which ends the save.
+    pub(super) fn on_begin_snapshot(&mut self, group: GroupId) {
         let turn = &mut self.turn;
         let replica = self.groups.get_mut(&group);
-        if !replica.is_some_and(|replica| replica.restart_save(turn)) {
+        if !replica.is_some_and(|replica| replica.restart_snapshot(turn)) {
             let postpone = SnapshotTask::Postpone(group);
             turn.out.snapshot_tasks.push(postpone);
         }

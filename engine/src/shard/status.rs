@@ -50,8 +50,8 @@ pub struct GroupStatus {
     /// The reason why the replica does not serve, if its data in the state machine or in the log is unusable. The node tries to
     /// repair the replica automatically.
     pub failure: Option<GroupError>,
-    /// The positions of the replica's membership and last entry. A request to recover a group that has lost its quorum includes this
-    /// value, to show what the operator has seen. That request is refused if the value has changed since.
+    /// The positions of the replica's membership and last entry. An operator who recovers a group from a loss of quorum copies this
+    /// value into the request. The request is refused if the replica has changed since the operator saw this status.
     pub seen: RecoveryBasis,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
@@ -87,7 +87,7 @@ pub struct GroupSummary {
     pub is_complete: bool,
     /// Whether the group is quiesced: it is idle, and sends no heartbeats.
     pub is_resting: bool,
-    /// Whether the replica has a [`GroupStatus::failure`].
+    /// Whether the replica has stopped serving, because it has a [`GroupStatus::failure`].
     pub is_halted: bool,
     /// The number of committed entries that this replica has not applied.
     pub unapplied: u64,
@@ -96,18 +96,18 @@ pub struct GroupSummary {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Returns the replica's recorded failure, if any. A replica that has lost its state machine's data also counts as failed while
-    /// no other node leads, because only such a leader can send it a snapshot.
+    /// Returns the failure that the status shows. That is the replica's recorded failure, if it has one. A replica that has lost its
+    /// state machine's data also counts as failed until another node leads, because only that leader can send it a snapshot.
     fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
-        let is_state_unavailable = raft.log().is_state_missing()
+        let lacks_state_and_sender = raft.log().is_state_missing()
             && !raft.is_joining()
             && raft.leader().is_none_or(|leader| leader == raft.node());
         let missing_state_error =
             || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
         self.failure()
             .map(Failure::to_error)
-            .or_else(|| is_state_unavailable.then(missing_state_error))
+            .or_else(|| lacks_state_and_sender.then(missing_state_error))
     }
 }
 
@@ -122,7 +122,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn summaries(&self, reachable_peers: &[NodeId]) -> Vec<GroupSummary> {
         let is_reachable =
             |node: &NodeId| *node == self.turn.config.node || reachable_peers.contains(node);
-        let has_failed = self.turn.fatal_error.is_some();
+        let has_shard_failed = self.turn.fatal_error.is_some();
         let summary = |(group, replica): (GroupId, &Replica<P, R>)| {
             let raft = &replica.raft;
             let (voters, commit) = (&raft.configuration().voters, raft.log().commit());
@@ -136,10 +136,10 @@ impl<P, R> Shard<P, R> {
             let reachable_voters = voters.iter().filter(|node| is_reachable(node)).count();
             GroupSummary {
                 group,
-                leader: raft.leader().filter(|_| !has_failed),
+                leader: raft.leader().filter(|_| !has_shard_failed),
                 has_quorum: reachable_voters > voters.len() / 2,
                 is_complete: raft.membership().members.keys().all(is_reachable),
-                is_resting: raft.is_quiesced() && !has_failed,
+                is_resting: raft.is_quiesced() && !has_shard_failed,
                 is_halted: replica.reported_failure().is_some(),
                 unapplied: commit.0.saturating_sub(raft.log().applied().0),
                 lag: lags.max().unwrap_or(0),
@@ -173,17 +173,17 @@ impl<P, R> Shard<P, R> {
             is_reached: !progress.is_cut_off(),
         });
         let own_member = raft.membership().members.get(&self.turn.config.node);
-        let has_failed = self.turn.fatal_error.is_some();
+        let has_shard_failed = self.turn.fatal_error.is_some();
         GroupStatus {
             group,
-            role: if has_failed {
+            role: if has_shard_failed {
                 RoleName::Follower
             } else {
                 raft.role()
             },
             member_role: own_member.map(|member| member.role),
             term: raft.term(),
-            leader: raft.leader().filter(|_| !has_failed),
+            leader: raft.leader().filter(|_| !has_shard_failed),
             commit: raft.log().commit(),
             applied: raft.log().applied(),
             first: raft.log().first(),
@@ -191,7 +191,7 @@ impl<P, R> Shard<P, R> {
             snapshot: replica.snapshots.index(),
             membership: raft.membership().clone(),
             is_joining: raft.is_joining(),
-            is_resting: raft.is_quiesced() && !has_failed,
+            is_resting: raft.is_quiesced() && !has_shard_failed,
             failure: replica.reported_failure(),
             seen: raft.recovery_basis(),
             followers: followers.collect(),

@@ -4,8 +4,8 @@
 //! current tick. A replica's Raft implementation, its **core**, measures time in ticks. Each replica is in one of three modes:
 //!
 //! - An **awake** replica has work, or heartbeats to send. It receives every tick.
-//! - A **lazy** replica is a follower that only waits for its leader's next message. It receives its missed ticks together, before
-//!   its next input or every [`LAZY_TICKS`] ticks.
+//! - A **lazy** replica is a follower that only waits for its leader's next message. It skips ticks, and then receives them together:
+//!   before its next input, or every [`LAZY_TICKS`] ticks.
 //! - A **quiesced** replica belongs to an [idle group](crate::raft::extensions::quiescence), and receives no ticks until a timer
 //!   or an input wakes it.
 
@@ -38,34 +38,34 @@ pub(super) struct TickScheduler {
     /// Pending updates of `ticking`, in order. `None` removes the group. The updates are applied together, which causes fewer CPU
     /// cache misses.
     mode_changes: Vec<(GroupId, Option<TickMode>)>,
-    /// The timers of quiesced replicas, as `(due tick, group)`. A timer stays when its replica wakes early. It is reused when the
-    /// replica quiesces again.
+    /// The timers of quiesced replicas, as `(due tick, group)`. A timer is not cancelled when its replica wakes early, so that it
+    /// can be reused when the replica quiesces again.
     timers: BTreeSet<(u64, GroupId)>,
-    /// Peers that have just connected, each with the tick in which the leading replicas of this shard will be notified.
+    /// The peers that have just connected, as `(due tick, peer)`. The shard's leaders are notified of each peer in its due tick.
     connected_peers: Vec<(u64, NodeId)>,
 }
 
 /// The tick schedule of one replica.
 #[derive(Debug, Default)]
 pub(super) struct TickState {
-    /// Whether the replica receives ticks, lazily or not.
+    /// Whether the replica is awake or lazy. False for a quiesced replica, and for one whose mode has not been chosen yet.
     is_ticking: bool,
-    /// The last tick that the core has received, if the replica is lazy.
-    lazy_last_tick: Option<u64>,
+    /// The last tick that the core of a lazy replica has received. `None` if the replica is not lazy.
+    lazy_caught_up_to: Option<u64>,
     /// The tick in which quiescence ends, or 0 if the replica is not quiesced.
     quiesced_until: u64,
     /// The tick in which the replica's timer fires, or 0 if it has none.
     timer_tick: u64,
     /// Whether to discard the next tick. A replica that has moved here may have had a tick on its former shard a moment ago. With two
     /// ticks in one period, a follower would count too fast, and could vote while its leader still relies on a read lease.
-    skips_tick: bool,
+    discards_next_tick: bool,
 }
 
 impl TickState {
     /// Returns the tick state of a replica that arrives from another shard.
     pub(super) fn after_move() -> Self {
         Self {
-            skips_tick: true,
+            discards_next_tick: true,
             ..Self::default()
         }
     }
@@ -121,10 +121,11 @@ impl<P, R> Replica<P, R> {
             })
     }
 
-    /// Passes the time that has elapsed up to `tick` to a lazy or quiesced core. Call this before any other input.
+    /// Lets a lazy or quiesced core catch up with the ticks up to `tick`. The core must have caught up before it gets any other input.
     pub(super) fn pass_skipped_ticks(&mut self, tick: u64) {
-        if let Some(last_tick) = &mut self.tick_state.lazy_last_tick {
-            for _ in std::mem::replace(last_tick, tick)..tick {
+        if let Some(last_tick) = &mut self.tick_state.lazy_caught_up_to {
+            let previous_tick = std::mem::replace(last_tick, tick);
+            for _ in previous_tick..tick {
                 self.raft.step(Input::Tick);
             }
         } else if self.tick_state.quiesced_until > 0 {
@@ -135,11 +136,11 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Makes the replica awake or lazy, as `mode` says. The core first catches up with the current tick.
-    fn wake(&mut self, turn: &mut Turn<P, R>, mode: TickMode) {
+    fn start_ticking(&mut self, turn: &mut Turn<P, R>, mode: TickMode) {
         self.pass_skipped_ticks(turn.ticks);
         self.tick_state.quiesced_until = 0;
         self.tick_state.is_ticking = true;
-        self.tick_state.lazy_last_tick = (mode == TickMode::Lazy).then_some(turn.ticks);
+        self.tick_state.lazy_caught_up_to = (mode == TickMode::Lazy).then_some(turn.ticks);
         turn.tick_scheduler
             .mode_changes
             .push((self.group, Some(mode)));
@@ -152,25 +153,25 @@ impl<P, R> Replica<P, R> {
         // A failed snapshot also needs ticks, because it is retried after a delay.
         let is_busy = self.has_pending_request_or_retry() || self.snapshots.is_paused(turn.ticks);
         if quiescence_ticks == 0 || is_busy {
-            let is_lazy = !is_busy
-                && !self.tick_state.skips_tick
+            let should_be_lazy = !is_busy
+                && !self.tick_state.discards_next_tick
                 // `transitions` holds unfinished operations: a membership change, a repair of the data, or a move to another shard.
                 && self.transitions.is_none()
                 && self.raft.can_skip_ticks(LAZY_TICKS);
-            let was_lazy = self.tick_state.lazy_last_tick.is_some();
-            if !self.tick_state.is_ticking || is_lazy != was_lazy {
-                let mode = if is_lazy {
+            let is_lazy = self.tick_state.lazy_caught_up_to.is_some();
+            if !self.tick_state.is_ticking || should_be_lazy != is_lazy {
+                let mode = if should_be_lazy {
                     TickMode::Lazy
                 } else {
                     TickMode::Awake
                 };
-                self.wake(turn, mode);
+                self.start_ticking(turn, mode);
             }
         } else if self.tick_state.quiesced_until == 0 {
             // The core has just quiesced.
             turn.tick_scheduler.remove(self.group);
             self.tick_state.is_ticking = false;
-            self.tick_state.lazy_last_tick = None;
+            self.tick_state.lazy_caught_up_to = None;
             self.tick_state.quiesced_until = turn.ticks + u64::from(quiescence_ticks);
             self.set_timer(turn);
             // A quiesced replica should use little memory.
@@ -197,23 +198,24 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Wakes the replica, or sets the timer again if a later quiescence period has begun.
+    /// Handles the replica's timer. A replica whose quiescence has ended wakes. A replica that has woken early and quiesced again gets
+    /// a new timer, for the end of the new period.
     fn on_timer(&mut self, turn: &mut Turn<P, R>) {
         self.tick_state.timer_tick = 0;
         if self.tick_state.quiesced_until > turn.ticks {
             self.set_timer(turn);
         } else if !self.tick_state.is_ticking {
-            self.wake(turn, TickMode::Awake);
+            self.start_ticking(turn, TickMode::Awake);
         }
     }
 
     /// Passes a tick to the core, and advances the replica's own timeouts.
     pub(super) fn on_tick(&mut self, turn: &mut Turn<P, R>) {
-        if std::mem::take(&mut self.tick_state.skips_tick) {
+        if std::mem::take(&mut self.tick_state.discards_next_tick) {
             return;
         }
         self.raft.set_time(turn.now);
-        if self.tick_state.lazy_last_tick.is_some() {
+        if self.tick_state.lazy_caught_up_to.is_some() {
             self.pass_skipped_ticks(turn.ticks);
         } else {
             self.raft.step(Input::Tick);
@@ -253,11 +255,11 @@ impl<P, R> Shard<P, R> {
     /// [`Self::on_peer_up`] has passed.
     fn notify_of_connected_peers(&mut self) {
         let Self { groups, turn, .. } = self;
-        let ready = turn
+        let due_peers = turn
             .tick_scheduler
             .connected_peers
             .extract_if(.., |(tick, _)| *tick <= turn.ticks);
-        for (_, node) in ready.collect::<Vec<_>>() {
+        for (_, node) in due_peers.collect::<Vec<_>>() {
             for (_, replica) in groups
                 .iter_mut()
                 .filter(|(_, replica)| replica.raft.is_peer_disconnected(node))
@@ -275,6 +277,7 @@ impl<P, R> Shard<P, R> {
         let Self { groups, turn, .. } = self;
         turn.ticks += 1;
         for (timer_tick, group) in turn.tick_scheduler.take_due_timers(turn.ticks) {
+            // The timer is stale if the replica is gone, or has a different timer by now.
             let replica = groups.get_mut(&group);
             if let Some(replica) =
                 replica.filter(|replica| replica.tick_state.timer_tick == timer_tick)

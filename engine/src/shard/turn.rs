@@ -53,9 +53,9 @@ pub(super) struct Turn<P, R> {
     pub durable_ticket: u64,
     /// The latest clock reading that the shard has received.
     pub now: Moment,
-    /// Whether the log had space for new entries at the start of the turn.
+    /// The log's capacity for new entries (`Free`, `Busy` or `Full`) at the start of the turn.
     pub log_space: Room,
-    /// Whether `uncommitted_bytes` had reached this shard's part of the node's budget at the start of the turn.
+    /// Whether the pending proposals (`uncommitted_bytes`) had used up this shard's part of `queue_bytes` at the start of the turn.
     pub is_over_uncommitted_budget: bool,
     /// Tracks whether several groups have written to the log recently. If so, a leader delays the proposals of a busy group, so
     /// that this group does not crowd out the others.
@@ -71,7 +71,7 @@ pub(super) struct Turn<P, R> {
     pub groups_to_reconfigure: BTreeSet<GroupId>,
     /// Replicas that the next turn deletes. The node keeps the given membership as the record of each removal.
     pub scheduled_removals: BTreeMap<GroupId, Membership>,
-    /// The encoded replica metadata to write in this turn.
+    /// The *descriptions* to write in this turn. A description is a replica's encoded metadata, such as its membership.
     pub descriptions: BTreeMap<GroupId, Bytes>,
     /// Lets groups with equal memberships share one copy in memory.
     pub memberships: SharedMemberships,
@@ -91,7 +91,7 @@ pub(super) struct Turn<P, R> {
     pub checks_invariants: bool,
     #[cfg(feature = "scenarios")]
     pub observer: Option<Arc<dyn super::scenarios::Observer>>,
-    /// The total size of the proposals that this shard's leaders have accepted and not yet applied, including committed ones.
+    /// The total size of the proposals that this shard's leaders have accepted. Despite the name, a proposal counts until it is applied.
     pub uncommitted_bytes: usize,
     /// Entries that are being read from the log.
     pub fetches: Fetches,
@@ -184,7 +184,7 @@ impl<P, R> Turn<P, R> {
     /// Starts a turn. Free space and budgets are sampled once, so that all groups of the turn see the same values.
     pub fn begin(&mut self) {
         self.log_space = self.log.room();
-        // If several groups have written since the last turn, the log counts as shared for one election timeout.
+        // If several groups have written since the last turn, the log counts as shared until one election timeout from now.
         let shared_until = self.ticks + u64::from(self.limits.election_ticks);
         self.log_sharing
             .update(&self.supervision.log_writers, shared_until);
@@ -192,7 +192,7 @@ impl<P, R> Turn<P, R> {
             self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
     }
 
-    /// Returns the state of the log's space for new entries of this group. The result can differ from `log_space`, because some
+    /// Returns the log's capacity for new entries of this group. The result can differ from `log_space`, because some
     /// groups are treated as full, and some may use a reserve when the disk is full.
     pub fn log_space_for(&self, group: GroupId) -> Room {
         if self.groups_treated_as_full.contains(&group) {
@@ -229,7 +229,7 @@ impl<P, R> Turn<P, R> {
         });
     }
 
-    /// Emits an event for each deleted snapshot.
+    /// Emits the event `Compacted`, which reports a deleted snapshot file, for each index in `removed`.
     pub fn emit_snapshots_deleted(&mut self, group: GroupId, removed: &[Index]) {
         for &index in removed {
             self.emit_snapshot_event(group, index, SnapshotEvent::Compacted);

@@ -1,11 +1,11 @@
-//! [`Claim`], a writer's reservation of disk space.
+//! [`Claim`], disk space that is set aside for one writer.
 //!
 //! Several writers share one volume. If each only checked the free space before it started, they could overfill the volume together.
-//! A writer therefore first reserves its bytes with the [`Account`], which tracks the volume's free space:
+//! A writer therefore first claims its bytes from the [`Account`], which tracks the volume's free space:
 //!
 //! 1. It gets a claim from the account, and calls [`Claim::extend`] if it needs more space.
 //! 2. It calls [`Claim::on_written`] as it writes, and [`Claim::on_finished`] when its file is complete.
-//! 3. It drops the claim, which releases whatever is still reserved.
+//! 3. It drops the claim, which releases whatever is still claimed.
 //!
 //! The claim for a snapshot file is called a *loan*, because the account can *recall* (revoke) it when space is short. The file must
 //! then be deleted.
@@ -14,12 +14,12 @@ use std::sync::Arc;
 
 use super::{Account, NoRoom, Priority};
 
-/// Disk space that is reserved until this value is dropped. The claim of a snapshot file lives as long as that file.
+/// Disk space that is set aside until this value is dropped. The claim of a snapshot file lives as long as that file.
 #[must_use]
 #[derive(Debug)]
 pub struct Claim {
     account: Arc<Account>,
-    /// The key of this claim's record in the account's table (its `ledger`). That record holds the reserved and the written bytes.
+    /// The key of this claim's record in the account's table (its `ledger`). That record counts the unwritten and the written bytes.
     id: u64,
 }
 
@@ -29,7 +29,7 @@ impl Claim {
         Self { account, id }
     }
 
-    /// Reserves `bytes` more. Each priority must leave some space free for more important work, and the call fails if too little
+    /// Claims `bytes` more. Each priority must leave some space free for more important work, and the call fails if too little
     /// would remain. Queries the file system, and may block.
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
@@ -52,10 +52,10 @@ impl Claim {
         });
     }
 
-    /// Records that the file is complete, and releases the reserved bytes that were not written.
+    /// Records that the file is complete, and releases the claimed bytes that were not written.
     ///
     /// A received snapshot still has to be installed, which makes the state machine's files grow by `growth_bytes`. That many bytes
-    /// stay reserved.
+    /// stay claimed.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.update(self.id, |record| {
             record.unwritten_bytes = record.loan.map_or(0, |loan| loan.growth_bytes);

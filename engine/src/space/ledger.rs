@@ -1,6 +1,6 @@
 //! The bookkeeping of an [`Account`](super::Account), which tracks a volume's free space and decides whether a write fits.
 //!
-//! The [`Ledger`] holds the last measurement of the volume, and a record of each [`Claim`]: space that a writer has reserved. It
+//! The [`Ledger`] holds the last measurement of the volume, and a record of each [`Claim`]: space that a writer has set aside. It
 //! also keeps running totals of the claims, so that a decision does not have to scan them.
 //!
 //! A *loan* is the claim for a snapshot file. The account can revoke a loan when space is short ([`super::loans`]).
@@ -31,14 +31,14 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// The bytes that will be free when the state machine has written all applied entries.
-    pub fn free_bytes(&self) -> u64 {
+    pub fn projected_free_bytes(&self) -> u64 {
         self.volume.free_bytes.saturating_sub(self.unstored_bytes)
     }
 
-    /// The free bytes that no claim has set aside.
+    /// The projected free bytes that no claim has set aside.
     pub fn unclaimed_bytes(&self) -> u64 {
         let claimed = self.claims.totals().unwritten_bytes;
-        self.free_bytes().saturating_sub(claimed)
+        self.projected_free_bytes().saturating_sub(claimed)
     }
 
     /// Removes the group's entry from `unstarted_loans` if that loan has been dropped. A newer loan of the group stays.
@@ -65,7 +65,7 @@ impl Ledger {
 /// The ledger's record of one claim.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ClaimRecord {
-    /// The bytes that are reserved, but not written yet.
+    /// The bytes that are claimed, but not written yet.
     pub unwritten_bytes: u64,
     pub written_bytes: u64,
     /// Whether the file is complete.
@@ -84,6 +84,7 @@ impl ClaimRecord {
 /// Sums over all claims.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Totals {
+    /// The bytes of all claims that are not written yet.
     pub unwritten_bytes: u64,
     /// The written bytes of loans.
     pub lent_bytes: u64,
@@ -110,7 +111,7 @@ impl Totals {
             return;
         };
         self.lent_bytes = operation(self.lent_bytes, record.written_bytes);
-        if loan.is_large {
+        if loan.was_granted_as_large {
             self.large_loans = operation(self.large_loans, 1);
         } else {
             self.small_loan_bytes = operation(self.small_loan_bytes, record.bytes());

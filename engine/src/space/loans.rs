@@ -16,13 +16,16 @@
 //!
 //! A loan is *small* if it is at most 1/32 of the reserve, and *large* otherwise. It is granted if one of these rows allows it:
 //!
-//! | Loans | Free space that they must leave | Recalled when free space is below |
-//! |---|---|---|
-//! | Any number of loans | The floor of [`Priority::Optional`], which is above the reserve | 3/8 of the reserve |
-//! | One large loan for a [`Purpose::Transfer`] | Half of the reserve | 3/8 of the reserve |
-//! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`], 1/8 of the reserve | Never |
+//! | Loans | Free space that they must leave |
+//! |---|---|
+//! | Any number of loans | The floor of [`Priority::Optional`], which is above the reserve |
+//! | One large loan for a [`Purpose::Transfer`] | Half of the reserve |
+//! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`], 1/8 of the reserve |
 //!
 //! The exception is a [`Purpose::NewFallback`], which must leave the highest floor, that of [`Priority::Spare`].
+//!
+//! Large loans are recalled when free space falls below 3/8 of the reserve. Small loans are recalled with them only if their sum
+//! exceeds 1/16 of the reserve, which the first row permits while space is ample.
 
 use std::sync::Arc;
 
@@ -35,9 +38,9 @@ use crate::types::GroupId;
 pub enum Purpose {
     /// A peer or an operator needs the file temporarily.
     Transfer,
-    /// A group's only voter keeps the file to recover from corruption. The file replaces the voter's log and its previous snapshot.
+    /// A group's only voter keeps the file to recover from corruption. The voter then compacts its log, and deletes its previous file.
     Fallback,
-    /// Like `Fallback`, but the file replaces no log. It frees no space, so it is written only while space is ample.
+    /// Like `Fallback`, but the log is compacted already. The file frees no space, so it is written only while space is ample.
     NewFallback,
 }
 
@@ -46,13 +49,13 @@ pub enum Purpose {
 pub(super) struct Loan {
     pub group: GroupId,
     /// Whether the loan exceeded 1/32 of the reserve when it was granted.
-    pub is_large: bool,
+    pub was_granted_as_large: bool,
     /// The bytes by which the state machine's store grows when it installs the snapshot. Zero for a file that this node creates.
     pub growth_bytes: u64,
 }
 
-/// Returns the bytes that count as free for puts and log entries. Loans normally count as free. They do not if less than a quarter
-/// of the reserve is left, because that shows that recalling them has not freed their space.
+/// Returns the bytes that count as free for puts and log entries. Loans normally count as free. They stop counting when less than
+/// a quarter of the reserve is left: they were recalled at 3/8 already, so the recall has failed to free their space.
 pub(super) fn free_bytes_with_loans(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -77,7 +80,8 @@ impl Account {
         Ok(claim)
     }
 
-    /// Takes the loan that [`Self::grant_loan`] has granted for this group's next file, unless that call's result was dropped.
+    /// Takes the loan that [`Self::grant_loan`] has granted for this group's next file. Returns `None` if there is none,
+    /// or if the caller of `grant_loan` has dropped it.
     pub fn take_granted_loan(&self, group: GroupId) -> Option<Arc<Claim>> {
         let loan = self.ledger.lock().unstarted_loans.remove(&group);
         loan?.upgrade()
@@ -114,11 +118,15 @@ impl Account {
     /// those files.
     pub fn end_loans(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
-        let large = loans_of(&ledger, group).filter(|(_, record)| self.is_large(record.bytes()));
-        let bytes = large.map(|(_, record)| record.written_bytes).sum::<u64>();
+        let large_loans =
+            loans_of(&ledger, group).filter(|(_, record)| self.is_large(record.bytes()));
+        let bytes = large_loans
+            .map(|(_, record)| record.written_bytes)
+            .sum::<u64>();
         drop(ledger);
         let fits = bytes <= self.room(Priority::Puts);
         if fits {
+            // An empty record is no loan and claims nothing, so the file counts only as measured, used space.
             self.update_finished_loans(group, |record| *record = ClaimRecord::default());
         }
         fits
@@ -127,27 +135,29 @@ impl Account {
     /// Whether a loan of this group is recalled. Its file must then be deleted, even if it is in use.
     pub fn is_recalled(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
-        self.is_recalling(&ledger)
+        self.is_below_recall_threshold(&ledger)
             && loans_of(&ledger, group).any(|(_, record)| self.is_claim_recalled(&ledger, record))
     }
 
-    /// Whether this claim is a recalled loan. Only large loans are recalled.
+    /// Whether this claim is a loan that is recalled. The module's documentation has the rule.
     pub(super) fn is_claim_recalled(&self, ledger: &Ledger, record: &ClaimRecord) -> bool {
-        // Small loans that were granted while space was ample can add up. They all count as large once their sum exceeds twice the
-        // maximum size of a small loan.
-        let bytes = record
-            .bytes()
-            .max(ledger.claims.totals().small_loan_bytes / 2);
-        record.loan.is_some() && self.is_large(bytes) && self.is_recalling(ledger)
+        let are_small_loans_excessive = self.is_large(ledger.claims.totals().small_loan_bytes / 2);
+        let is_recallable = self.is_large(record.bytes()) || are_small_loans_excessive;
+        record.loan.is_some() && is_recallable && self.is_below_recall_threshold(ledger)
     }
 
-    /// Whether free space is below 3/8 of the reserve. The floor of `Priority::Entries` equals the reserve.
-    fn is_recalling(&self, ledger: &Ledger) -> bool {
-        ledger.free_bytes() < self.floor(Priority::Entries) / 8 * 3
+    /// Whether free space is below 3/8 of the reserve.
+    fn is_below_recall_threshold(&self, ledger: &Ledger) -> bool {
+        ledger.projected_free_bytes() < self.reserve() / 8 * 3
+    }
+
+    /// Returns the reserve in bytes.
+    fn reserve(&self) -> u64 {
+        self.floor(Priority::Entries)
     }
 
     fn max_small_loan_bytes(&self) -> u64 {
-        self.floor(Priority::Entries) / 32
+        self.reserve() / 32
     }
 
     fn is_large(&self, bytes: u64) -> bool {
@@ -161,19 +171,19 @@ impl Account {
         let small_loan_quota_left = self
             .max_small_loan_bytes()
             .saturating_sub(totals.small_loan_bytes);
-        let small_loan_bytes_left =
+        let lendable_as_small_loan =
             small_loan_quota_left.min(bytes_above(self.floor(Priority::Freeing)));
-        let half_reserve = self.floor(Priority::Entries) / 2;
+        let half_reserve = self.reserve() / 2;
         match purpose {
             Purpose::NewFallback => bytes_above(self.floor(Priority::Spare)),
             // The table's second row: no large loan exists yet, and the small ones do not add up to a large one.
             Purpose::Transfer
                 if totals.large_loans == 0 && !self.is_large(totals.small_loan_bytes) =>
             {
-                bytes_above(half_reserve).max(small_loan_bytes_left)
+                bytes_above(half_reserve).max(lendable_as_small_loan)
             }
             Purpose::Transfer | Purpose::Fallback => {
-                bytes_above(self.floor(Priority::Optional)).max(small_loan_bytes_left)
+                bytes_above(self.floor(Priority::Optional)).max(lendable_as_small_loan)
             }
         }
     }
@@ -188,7 +198,7 @@ impl Account {
         let bytes = file_bytes + growth_bytes;
         let loan = Loan {
             group,
-            is_large: self.is_large(bytes),
+            was_granted_as_large: self.is_large(bytes),
             growth_bytes,
         };
         Claim::new(self, ledger.claims.insert(bytes, Some(loan)))
