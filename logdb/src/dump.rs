@@ -32,8 +32,8 @@ impl StoppedLog {
         let lock = Arc::new(lock);
         // `scan.table` lists the log's segment files, and reads them from `disk` through memory maps. Returned blocks point into
         // these maps and may outlive `self`, so each map keeps the directory locked.
-        scan.table.read_from(Arc::new(disk));
-        scan.table.guard_maps(Arc::<DirectoryLock>::clone(&lock));
+        scan.table.set_disk(Arc::new(disk));
+        scan.table.set_dir_lock(Arc::<DirectoryLock>::clone(&lock));
         Ok(Self {
             state: State::new(scan.index, scan.table, scan.last_sequence, scan.oldest),
             _lock: lock,

@@ -66,15 +66,15 @@ pub(crate) fn pack(writes: &[GroupWrite], compression: Compression) -> Vec<Packe
     }
 }
 
-/// Decompresses a stored block if necessary, and verifies it. `block_bytes` is the declared uncompressed length. That length is
+/// Decompresses a stored block if necessary, and verifies it. `uncompressed_bytes` is the declared uncompressed length. That length is
 /// checked before memory is allocated, and it limits the decompression.
-pub(crate) fn unpack(stored: Bytes, block_bytes: u32) -> Result<Block, BlockError> {
-    if stored.len() == block_bytes as usize {
+pub(crate) fn unpack(stored: Bytes, uncompressed_bytes: u32) -> Result<Block, BlockError> {
+    if stored.len() == uncompressed_bytes as usize {
         return Block::decode(stored);
     }
-    if block_bytes as usize > MAX_BLOCK_BYTES.min(stored.len().saturating_mul(MAX_RATIO)) {
+    if uncompressed_bytes as usize > MAX_BLOCK_BYTES.min(stored.len().saturating_mul(MAX_RATIO)) {
         return Err(BlockError::Malformed);
     }
-    let block = lz4_flex::block::decompress(&stored, block_bytes as usize);
+    let block = lz4_flex::block::decompress(&stored, uncompressed_bytes as usize);
     Block::decode(block.map_err(|_| BlockError::Malformed)?.into())
 }

@@ -35,7 +35,7 @@ impl Group {
     ///
     /// The caller may skip these ticks, and report them with [`Self::go_on_resting`].
     pub fn rest(&self) -> u32 {
-        self.quiescent_ticks()
+        self.skippable_ticks()
     }
 
     /// Whether the replica is quiesced because its group is idle: a leader then sends no heartbeats, and a follower expects none.
@@ -132,6 +132,21 @@ impl Progress {
 }
 
 impl RaftLog {
+    /// Records that the state is lost, or that a new replica has none yet. Nothing is applied until a snapshot is restored.
+    pub fn await_state(&mut self) {
+        self.mark_state_lost();
+    }
+
+    /// Whether the replica needs a snapshot that has not arrived yet.
+    pub fn is_state_missing(&self) -> bool {
+        self.needs_snapshot()
+    }
+
+    /// Whether the replica needs a snapshot, or has received one that the state machine has not restored yet.
+    pub fn has_pending_snapshot(&self) -> bool {
+        self.needs_or_restores_snapshot()
+    }
+
     /// Returns the size of the entries that are queued for the state machine. Returns 0 if the replica has halted at an entry that it
     /// cannot apply.
     pub fn at_apply_bytes(&self) -> usize {

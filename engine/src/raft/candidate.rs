@@ -245,7 +245,7 @@ impl Group {
         if self.is_joining() {
             self.request_barrier([candidate]);
         }
-        self.send_commit_notice(candidate, request.configuration);
+        self.maybe_send_commit_notice(candidate, request.configuration);
     }
 
     /// Whether this replica may still vote for the candidate in the current term: it has voted for that candidate, or it has neither

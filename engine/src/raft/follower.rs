@@ -154,7 +154,7 @@ impl Group {
         // a commit in a newer term needs durable acknowledgements from a quorum, and that quorum overlaps the one of any read.
         self.respond_to_heartbeat(from, read_round);
         // A replica that has lost its state needs a snapshot, unless its state machine has halted at an entry that it cannot apply.
-        if self.log.is_state_missing() && !self.log.is_halted() {
+        if self.log.needs_snapshot() && !self.log.is_halted() {
             self.request_snapshot(from);
         }
     }
@@ -199,7 +199,7 @@ impl Group {
         self.quiescence.leader = None; // the leader has resumed its messages, if it had paused them for an idle group
         // The replica copies the leader's list of which leaders have written the log. Replicas compare these lists to detect that
         // their logs have diverged.
-        self.adopt_history(from);
+        self.adopt_leader_lineage(from);
         true
     }
 }

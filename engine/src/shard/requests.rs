@@ -200,8 +200,8 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the state machine has failed for this group, or has lost the group's data and no other member can send it.
     fn lacks_usable_state(&self) -> bool {
-        let is_state_missing = self.raft.log().is_state_missing() && !self.raft.is_joining();
-        self.failure().is_some() || (is_state_missing && !self.has_other_data_voter())
+        let needs_snapshot = self.raft.log().needs_snapshot() && !self.raft.is_joining();
+        self.failure().is_some() || (needs_snapshot && !self.has_other_data_voter())
     }
 
     /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals

@@ -107,12 +107,12 @@ fn a_compressed_block_that_rots_is_damaged() {
 fn a_compression_bomb_is_refused_and_the_best_honest_ratio_is_read() {
     let zeros = block(1, 1, &[&vec![0; 4 << 20]]);
     let Packed { item, bytes } = Packed::new(&zeros, Compression::Lz4);
-    assert!(item.block_bytes / item.bytes > 250);
-    assert!(unpack(bytes.clone(), item.block_bytes) == Ok(zeros));
+    assert!(item.uncompressed_bytes / item.bytes > 250);
+    assert!(unpack(bytes.clone(), item.uncompressed_bytes) == Ok(zeros));
     // The output exceeds the first two lengths; the input cannot yield the others.
     for declared in [
         100,
-        item.block_bytes - 1,
+        item.uncompressed_bytes - 1,
         256 * item.bytes,
         64 << 20,
         u32::MAX,

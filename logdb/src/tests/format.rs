@@ -20,7 +20,7 @@ fn sealed(items: &[(u32, Item, Option<multiraft_engine::block::Block>)]) -> (Byt
     let mut pending = PendingBatch::new(9, PageBuffer::default(), SpareVectors::default());
     for (group, item, block) in items {
         let body = match (item.block(), block) {
-            (Some(item), Some(block)) if item.bytes < item.block_bytes => {
+            (Some(item), Some(block)) if item.bytes < item.uncompressed_bytes => {
                 Some(Packed::new(block, Compression::Lz4).bytes)
             }
             (_, block) => block.as_ref().map(|block| block.bytes().clone()),
@@ -93,7 +93,7 @@ proptest! {
                 let start = record.offset as usize;
                 let stored = item.block().unwrap();
                 let body = bytes.slice(start..start + stored.bytes as usize);
-                prop_assert_eq!(&unpack(body, stored.block_bytes).unwrap(), block);
+                prop_assert_eq!(&unpack(body, stored.uncompressed_bytes).unwrap(), block);
             }
         }
     }

@@ -12,7 +12,7 @@ use shuttle::rand::{Rng, thread_rng};
 use shuttle::sync::Arc;
 use shuttle::thread;
 
-use handoff::{Handoff, Turn, Turns, WriteQueue};
+use handoff::{BatchWriter, Handoff, Turn, WriteQueue};
 
 #[path = "../handoff.rs"]
 mod handoff;
@@ -165,7 +165,7 @@ struct Model {
     is_finished: bool,
 }
 
-impl Turns for Model {
+impl BatchWriter for Model {
     fn turn(&mut self) -> Turn {
         let sequence = {
             let mut batches = self.handoff.lock();

@@ -125,8 +125,8 @@ fn a_restored_log_is_what_disk_and_machine_agree_on() {
             "{case}"
         );
         assert_eq!(log.applying(), log.applied(), "{case}");
-        assert_eq!(log.is_state_missing(), is_missing, "{case}");
-        assert_eq!(log.has_pending_snapshot(), is_missing, "{case}");
+        assert_eq!(log.needs_snapshot(), is_missing, "{case}");
+        assert_eq!(log.needs_or_restores_snapshot(), is_missing, "{case}");
         let can_apply = !is_missing && commit > applied;
         assert_eq!(log.has_committed(UNLIMITED), can_apply, "{case}");
         assert!(!log.has_unwritten(), "{case}");
@@ -438,7 +438,7 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     assert_eq!((log.commit(), log.applying()), (Index(12), Index(12)));
     assert_eq!(log.applied(), Index(2), "the machine has not come to it");
     assert_eq!(log.durable(), Index(0), "nothing of it is on our disk");
-    assert!(log.has_pending_snapshot() && !log.is_state_missing());
+    assert!(log.needs_or_restores_snapshot() && !log.needs_snapshot());
     assert!(!log.has_committed(UNLIMITED));
     assert!(
         !log.may_hold_conf_change(),
@@ -459,7 +459,7 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     // A report for entries from before the snapshot is ignored.
     log.on_applied(Index(7));
     assert_eq!(log.applied(), Index(2));
-    assert!(log.has_pending_snapshot());
+    assert!(log.needs_or_restores_snapshot());
     log.on_durable(Index(12));
     // The leader appends further entries. None is applied before the snapshot is restored.
     assert_eq!(log.accept(&[block(13, 13, 5)]), Ok(None));
@@ -467,7 +467,7 @@ fn a_snapshot_takes_the_place_of_the_whole_log() {
     log.on_durable(Index(13));
     assert!(!log.has_committed(UNLIMITED));
     log.on_applied(Index(12));
-    assert!(!log.has_pending_snapshot());
+    assert!(!log.needs_or_restores_snapshot());
     assert_eq!(committed(&mut log, UNLIMITED), [(13, 13, 5)]);
 }
 
@@ -483,16 +483,16 @@ fn a_lost_state_is_replaced_and_the_log_stays() {
     // Columns: the snapshot's index, and the resulting commit index.
     for (index, commit) in [(4, 6), (5, 6), (8, 8), (9, 9)] {
         let mut log = RaftLog::restore(&stored, Index(1), UNLIMITED, ApplyRule::Durable);
-        assert!(log.is_state_missing() && log.has_pending_snapshot());
+        assert!(log.needs_snapshot() && log.needs_or_restores_snapshot());
         assert!(!log.has_committed(UNLIMITED), "nothing to apply it to");
         log.replace_state(Index(index));
-        assert!(!log.is_state_missing() && log.has_pending_snapshot());
+        assert!(!log.needs_snapshot() && log.needs_or_restores_snapshot());
         assert_eq!(log.commit(), Index(commit), "snapshot {index}");
         assert_eq!(log.applying(), Index(index), "snapshot {index}");
         assert_eq!((log.first(), log.last()), (Index(5), Index(9)));
         assert!(!log.has_unwritten(), "the log is as it should be");
         log.on_applied(Index(index));
-        assert!(!log.has_pending_snapshot());
+        assert!(!log.needs_or_restores_snapshot());
         assert_eq!(log.has_committed(UNLIMITED), commit > index);
     }
 }
@@ -514,9 +514,9 @@ fn a_state_is_replaced_only_where_one_is_missing() {
 #[test]
 fn who_joins_has_no_state_until_a_snapshot_comes() {
     let mut log = restored();
-    assert!(!log.is_state_missing());
-    log.await_state();
-    assert!(log.is_state_missing() && log.has_pending_snapshot());
+    assert!(!log.needs_snapshot());
+    log.mark_state_lost();
+    assert!(log.needs_snapshot() && log.needs_or_restores_snapshot());
 }
 
 #[test]
@@ -524,11 +524,11 @@ fn a_damaged_snapshot_leaves_the_state_missing() {
     let mut log = restored();
     log.restart_after(Index(12), Term(5));
     log.on_snapshot_lost(Index(9)); // a different snapshot
-    assert!(!log.is_state_missing() && log.has_pending_snapshot());
+    assert!(!log.needs_snapshot() && log.needs_or_restores_snapshot());
     log.on_snapshot_lost(Index(12));
-    assert!(log.is_state_missing() && log.has_pending_snapshot());
+    assert!(log.needs_snapshot() && log.needs_or_restores_snapshot());
     log.replace_state(Index(12));
-    assert!(!log.is_state_missing(), "another one came");
+    assert!(!log.needs_snapshot(), "another one came");
 }
 
 #[test]

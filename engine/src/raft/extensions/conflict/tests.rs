@@ -17,7 +17,7 @@ fn a_replica_that_lacks_committed_entries_is_not_elected_again() {
             let mut cluster = Cluster::after_rollback(pre_vote, &copy, Disk::committed(20));
             cluster.assert_no_election(&case);
             for _ in 0..LONG_TICKS {
-                assert!(cluster.replica(2).is_in_conflict(), "{case}");
+                assert!(cluster.replica(2).is_stopped_by_conflict(), "{case}");
                 cluster.pass(1);
             }
         }
@@ -87,7 +87,7 @@ fn an_ordinary_election_requests_no_history() {
         cluster.start(1, ahead.clone());
         cluster.start(2, voter);
         cluster.elect(1, |_| true);
-        assert_eq!(cluster.questions, 0, "{case}");
+        assert_eq!(cluster.history_requests, 0, "{case}");
     }
 }
 

@@ -93,7 +93,7 @@ impl Group {
         let member = self.membership.members.get(&self.node);
         !self.is_joining()
             && self.is_own_incarnation_recorded()
-            && !self.is_in_conflict()
+            && !self.is_stopped_by_conflict()
             && self.membership.joint.is_none()
             && member == Some(requested)
     }

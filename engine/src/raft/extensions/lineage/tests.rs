@@ -116,8 +116,8 @@ fn a_long_lineage_keeps_its_founding_and_proves_only_its_latest_terms() {
         "release 0.4.0 reads 16 marks"
     );
     assert_eq!(long.lineage.founding, Some(7));
-    assert!(!long.has_dropped_marks_to_check(&summary(&marks[..25], (25, 25))));
-    assert!(long.has_dropped_marks_to_check(&summary(&marks[..24], (24, 24))));
+    assert!(!long.has_dropped_marks_needed_by(&summary(&marks[..25], (25, 25))));
+    assert!(long.has_dropped_marks_needed_by(&summary(&marks[..24], (24, 24))));
     assert!(long.covers(&summary(&marks[..25], (25, 25))));
     assert!(!long.covers(&summary(&marks[..24], (24, 24))));
     assert!(!long.covers(&summary(&marks, (41, 40))));

@@ -367,13 +367,13 @@ fn the_end_of_a_superseded_restore_is_ignored() {
     let mut log = restored();
     let (early, late) = (log.state_floor(), log.last());
     for index in [late, early] {
-        log.await_state();
+        log.mark_state_lost();
         log.replace_state(index);
     }
     log.on_applied(late);
-    assert!(log.has_pending_snapshot());
+    assert!(log.needs_or_restores_snapshot());
 
-    log.await_state();
+    log.mark_state_lost();
     log.on_applied(late);
     assert_eq!(log.applied(), early);
 }
