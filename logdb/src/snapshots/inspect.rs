@@ -7,7 +7,7 @@ use multiraft_engine::types::{GroupId, Index};
 use serde::Serialize;
 
 use super::format::{FormatError, SNAPSHOT_FORMAT_VERSION};
-use super::is_no_file;
+use super::is_directory_or_missing;
 use super::names::Name;
 use super::read::{Opened, ReadError};
 use crate::disk::{Access, Disk, FsDisk};
@@ -47,7 +47,7 @@ pub fn inspect_snapshots(dir: &Path) -> Result<Vec<SnapshotReport>, Error> {
         match inspect_file(&disk, name, group, index) {
             Ok(report) => reports.push(report),
             // The directory entry is not a regular file, or a running node has deleted it meanwhile.
-            Err(error) if is_no_file(error.kind()) => {}
+            Err(error) if is_directory_or_missing(error.kind()) => {}
             Err(error) => return Err(Error::io("reading a snapshot")(error)),
         }
     }
