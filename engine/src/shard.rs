@@ -399,7 +399,7 @@ impl<P, R> Shard<P, R> {
             }
             ShardInput::SnapshotReceived(envelope) => self.on_snapshot_received(envelope),
             ShardInput::MakeSnapshot(group) => {
-                self.with_replica(group, Replica::snapshot_on_request)
+                self.with_replica(group, Replica::snapshot_on_request);
             }
             ShardInput::BeginSnapshot(group) => self.on_begin_snapshot(group),
             ShardInput::GiveUp(group) => self.with_replica(group, Replica::cancel_join_or_leave),
