@@ -21,12 +21,12 @@ pub(crate) struct Host {
     pub weight: f64,
     /// The groups that refer to this node as a voter, in a move, or as a requested destination.
     pub groups: FxHashSet<u32>,
-    /// The number of replicas that the node has now.
+    /// The number of groups in which the node is a voter now.
     pub voters: usize,
-    /// The number of replicas that the node will have after the current moves.
+    /// The number of groups in which the node will be a voter after the current moves.
     pub replicas: usize,
-    /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 counts the replicas that
-    /// are a fixed load of their zone, such as those that the operator has placed.
+    /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 instead counts the replicas
+    /// that balancing does not divide among the zones, such as those that the operator has placed.
     pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
     /// The total size of the replicas that `replicas` counts.
     pub bytes: i128,
@@ -40,8 +40,8 @@ pub(crate) struct Host {
     pub sending: usize,
     /// The number of groups whose preferred leader (the voter that should lead the group) is this node.
     pub leads: usize,
-    /// Whether the node's load is too far from its fair share, in the number of replicas and in bytes. The index is a
-    /// [`Measure`](crate::shares::Measure). The tolerance depends on the previous value, which gives balancing its hysteresis.
+    /// Whether the node's load is too far from its fair share, for each [`Measure`](crate::shares::Measure): replicas, then bytes.
+    /// A node that is already uneven must come closer to its share to count as even again, which gives balancing its hysteresis.
     pub is_uneven: [bool; 2],
 }
 
@@ -88,12 +88,12 @@ impl Host {
         }
     }
 
-    /// Whether the operator wants the node to stay in the cluster.
+    /// Whether the operator wants the node to stay in the cluster, whatever its health.
     pub fn is_wanted(&self) -> bool {
         matches!(self.node.wish, Wish::Active | Wish::Maintenance)
     }
 
-    /// Whether the node keeps its replicas, although it may be temporarily down.
+    /// Whether the node keeps its replicas: it is meant to stay, and needs no replacement. It may be temporarily down.
     pub fn is_staying(&self) -> bool {
         self.is_wanted() && !self.needs_replacement()
     }

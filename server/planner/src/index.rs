@@ -14,12 +14,13 @@ impl Planner {
     /// Adds a node, or replaces its description. A small change of `used_bytes` alone is ignored.
     pub fn set_node(&mut self, id: u32, mut node: Node) {
         let host = self.hosts.entry(id).or_insert_with(Host::unknown);
-        // The old `used_bytes` is swapped in, so that the comparison below ignores that field.
-        let used_bytes = std::mem::replace(&mut node.used_bytes, host.node.used_bytes);
+        // The comparison below must ignore `used_bytes`, so `node` gets the old value of that field.
+        let old_used_bytes = host.node.used_bytes;
+        let new_used_bytes = std::mem::replace(&mut node.used_bytes, old_used_bytes);
         if host.is_known() && host.node == node {
             let noise = DISK_NOISE_BYTES.min(node.capacity_bytes / 1000);
-            if node.capacity_bytes > 0 && used_bytes.abs_diff(node.used_bytes) > noise {
-                host.node.used_bytes = used_bytes;
+            if node.capacity_bytes > 0 && new_used_bytes.abs_diff(old_used_bytes) > noise {
+                host.node.used_bytes = new_used_bytes;
                 self.mark_load_changed(node.cell);
             }
             return;
@@ -27,7 +28,8 @@ impl Planner {
         let (old_cell, cell) = (host.cell(), node.cell);
         let next_zone = self.zones.len();
         host.zone = *self.zones.entry(node.zone.clone()).or_insert(next_zone);
-        host.node = Node { used_bytes, ..node };
+        node.used_bytes = new_used_bytes;
+        host.node = node;
         if let Some(old_cell) = old_cell.filter(|old_cell| *old_cell != cell) {
             self.cells
                 .entry(old_cell)
@@ -56,7 +58,7 @@ impl Planner {
         group.destination.sort_unstable();
         group.destination.dedup();
         let Some(old) = self.groups.get(&id) else {
-            return self.replace(
+            return self.store_and_examine(
                 id,
                 Some(Entry {
                     group,
@@ -65,22 +67,23 @@ impl Planner {
             );
         };
         let is_undoing = old.is_undoing && old.group.moving == group.moving;
-        // The old size is swapped in, so that the comparison below ignores that field.
-        let bytes = std::mem::replace(&mut group.bytes, old.group.bytes);
-        let is_same = old.group == group;
-        if is_same && bytes == group.bytes {
+        // The comparison below must ignore the size, so `group` gets the old size for now.
+        let old_bytes = old.group.bytes;
+        let new_bytes = std::mem::replace(&mut group.bytes, old_bytes);
+        let is_same_except_size = old.group == group;
+        if is_same_except_size && new_bytes == old_bytes {
             return;
         }
         // A small change of the size alone updates the loads, but does not make the next round examine the group.
-        let is_minor = is_same && size_class(bytes) == size_class(group.bytes);
+        let is_minor = is_same_except_size && size_class(new_bytes) == size_class(old_bytes);
         let old_voters = old.group.voters.clone();
-        group.bytes = bytes;
+        group.bytes = new_bytes;
         self.estimate_disk_use_after_move(&old_voters, &group);
         let entry = Some(Entry { group, is_undoing });
         if is_minor {
             self.store(id, entry);
         } else {
-            self.replace(id, entry);
+            self.store_and_examine(id, entry);
         }
     }
 
@@ -91,7 +94,7 @@ impl Planner {
         if !is_awaited {
             self.needed_by_restore.remove(&id);
         } else if self.needed_by_restore.insert(id) {
-            self.replace(id, self.groups.get(&id).cloned());
+            self.examine_again(id);
         }
     }
 
@@ -100,8 +103,10 @@ impl Planner {
     #[doc(hidden)]
     pub fn set_failed(&mut self, failed: BTreeSet<(u32, u32)>) {
         // Each group whose pair was added or removed is examined again.
-        for (id, _) in &std::mem::replace(&mut self.failed, failed) ^ &self.failed {
-            self.replace(id, self.groups.get(&id).cloned());
+        let changed = &self.failed ^ &failed;
+        self.failed = failed;
+        for (id, _) in changed {
+            self.examine_again(id);
         }
     }
 
@@ -114,7 +119,7 @@ impl Planner {
     /// Removes a group.
     pub fn remove_group(&mut self, id: u32) {
         self.needed_by_restore.remove(&id);
-        self.replace(id, None);
+        self.store_and_examine(id, None);
     }
 
     /// Pauses or resumes the planner. A paused planner starts no move, but still undoes moves.
@@ -124,8 +129,13 @@ impl Planner {
         }
     }
 
+    /// Makes the next round examine a group whose description has not changed.
+    fn examine_again(&mut self, id: u32) {
+        self.store_and_examine(id, self.groups.get(&id).cloned());
+    }
+
     /// Stores a group, or removes it if `entry` is `None`. Makes the next round examine the group and its cells.
-    pub(crate) fn replace(&mut self, id: u32, entry: Option<Entry>) {
+    pub(crate) fn store_and_examine(&mut self, id: u32, entry: Option<Entry>) {
         let mut nodes: Vec<u32> = entry.iter().flat_map(Entry::nodes).collect();
         self.blocked_groups.remove(&id);
         // A group that is still being created cannot move, so it is not queued.
@@ -137,7 +147,8 @@ impl Planner {
         } else {
             self.queued.remove(&id);
         }
-        nodes.extend(self.store(id, entry).iter().flat_map(Entry::nodes));
+        let old_entry = self.store(id, entry);
+        nodes.extend(old_entry.iter().flat_map(Entry::nodes));
         self.needs_round = true;
         for node in nodes {
             let host = &self.hosts[&node];
@@ -177,11 +188,11 @@ impl Planner {
         let voter_count = entry.planned().count();
         let is_placed_by_operator =
             group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
-        // The replicas of a fixed group count as a constant load of their zones, at index 0 of `replicas_by_size`.
+        // Balancing does not divide the replicas of a *fixed* group among the zones. They count at index 0 of `replicas_by_size`.
         // `is_essential` marks the cluster's metadata group.
         let is_fixed =
             group.is_essential || is_placed_by_operator || voter_count > MAX_SHARED_VOTERS;
-        let (preferred, sender) = (leader(id, group, None), sender(id, group));
+        let (preferred_leader, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);
             // `Entry::nodes` may repeat a node, which must be counted only once.
@@ -211,7 +222,7 @@ impl Planner {
                 adjust_count(&mut host.receiving);
                 adjust_bytes(&mut host.receiving_bytes);
             }
-            if preferred == Some(node) {
+            if preferred_leader == Some(node) {
                 adjust_count(&mut host.leads);
             }
             if sender == Some(node) {

@@ -13,6 +13,9 @@ use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::{Group, Planner, Reason, Wish};
 
+/// The limit on a target node's zone peers that admits every zone.
+const ANY_ZONE_PEERS: usize = usize::MAX;
+
 /// One group, with the context that is needed to find its moves.
 pub(crate) struct GroupCheck<'a> {
     pub planner: &'a Planner,
@@ -57,8 +60,8 @@ impl GroupCheck<'_> {
     pub fn voters_to_replace(&self) -> impl Iterator<Item = u32> {
         let has_failed = |voter| self.planner.has_failed(self.id, voter);
         let has_working_voter = move || !self.voters(Host::is_live).all(has_failed);
-        let up = self.voters(|host| host.is_live() && host.node.wish != Wish::Maintenance);
-        let failed = up.filter(move |voter| has_failed(*voter) && has_working_voter());
+        let movable = self.voters(|host| host.is_live() && host.node.wish != Wish::Maintenance);
+        let failed = movable.filter(move |voter| has_failed(*voter) && has_working_voter());
         self.voters(Host::needs_replacement).chain(failed)
     }
 
@@ -67,7 +70,7 @@ impl GroupCheck<'_> {
         let reason = Reason::Heal;
         most_feasible(self.voters_to_replace().map(|from| {
             let from = Some(from);
-            if self.group.voters.len() > self.wanted_voters() {
+            if self.group.voters.len() > self.wanted_voter_count() {
                 return Need {
                     reason,
                     from,
@@ -75,11 +78,12 @@ impl GroupCheck<'_> {
                 };
             }
             // The nodes that the operator has requested are tried first.
-            let requested = self.need(reason, from, &self.group.destination, usize::MAX);
+            let requested =
+                self.need_with_target(reason, from, &self.group.destination, ANY_ZONE_PEERS);
             if requested.has_node() {
                 requested
             } else {
-                self.need(reason, from, &self.candidate_nodes(), usize::MAX)
+                self.need_with_target(reason, from, &self.candidate_nodes(), ANY_ZONE_PEERS)
             }
         }))
     }
@@ -87,11 +91,11 @@ impl GroupCheck<'_> {
     /// Finds the move that brings the group closer to its wanted number of voters.
     fn resize(&self) -> Option<Need> {
         let (reason, group) = (Reason::Resize, self.group);
-        let (voters, wanted_voters) = (group.voters.len(), self.wanted_voters());
-        if !group.destination.is_empty() || voters == wanted_voters {
+        let (voter_count, wanted_count) = (group.voters.len(), self.wanted_voter_count());
+        if !group.destination.is_empty() || voter_count == wanted_count {
             return None;
         }
-        if voters > wanted_voters {
+        if voter_count > wanted_count {
             return Some(Need {
                 reason,
                 from: self.least_useful_voter(group.voters.iter().copied()),
@@ -102,18 +106,16 @@ impl GroupCheck<'_> {
         if group.is_essential {
             // An essential group, such as the cluster's metadata group, grows only if it can reach an odd size. Four voters, for
             // example, tolerate no more failures than three, and have one more voter that can fail.
-            let next_odd = (voters + 1) | 1;
-            if next_odd > wanted_voters {
+            let next_odd = (voter_count + 1) | 1;
+            if next_odd > wanted_count {
                 return None;
             }
             // Each offer describes one node that could receive a new replica.
             let offers = self.planner.offers(self.id, group, None, &nodes);
-            if voters
-                + offers
-                    .filter(|offer| offer.free_space > FreeSpace::None)
-                    .count()
-                < next_odd
-            {
+            let nodes_with_space = offers
+                .filter(|offer| offer.free_space > FreeSpace::None)
+                .count();
+            if voter_count + nodes_with_space < next_odd {
                 return Some(Need {
                     reason,
                     from: None,
@@ -121,19 +123,13 @@ impl GroupCheck<'_> {
                 });
             }
         }
-        Some(self.need(reason, None, &nodes, usize::MAX))
+        Some(self.need_with_target(reason, None, &nodes, ANY_ZONE_PEERS))
     }
 
     /// Finds the next move towards the voters that the operator has requested.
     fn request(&self) -> Option<Need> {
-        let (
-            reason,
-            Group {
-                voters,
-                destination,
-                ..
-            },
-        ) = (Reason::Requested, self.group);
+        let reason = Reason::Requested;
+        let (voters, destination) = (&self.group.voters, &self.group.destination);
         if destination.is_empty() || destination == voters {
             return None;
         }
@@ -166,7 +162,8 @@ impl GroupCheck<'_> {
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
         let removal_candidates = std::iter::once(down.or(least_useful)).chain(extra().map(Some));
         most_feasible(
-            removal_candidates.map(|from| self.need(reason, from, destination, usize::MAX)),
+            removal_candidates
+                .map(|from| self.need_with_target(reason, from, destination, ANY_ZONE_PEERS)),
         )
     }
 
@@ -184,19 +181,21 @@ impl GroupCheck<'_> {
         if planner.zone_count < 2 || !group.destination.is_empty() {
             return None;
         }
-        let max_zone_peers = voters_sharing_a_zone().map(zone_peers).max()?;
+        // The voter to move comes from the most crowded zone. Its target must have fewer zone peers than that voter has now.
+        let current_peers = voters_sharing_a_zone().map(zone_peers).max()?;
         let from = self.least_useful_voter(
-            voters_sharing_a_zone().filter(|voter| zone_peers(*voter) == max_zone_peers),
+            voters_sharing_a_zone().filter(|voter| zone_peers(*voter) == current_peers),
         )?;
         let nodes = self.candidate_nodes();
-        // A zone with a majority of the voters is a single point of failure, so the need is returned even without a better node.
-        let zone_has_majority = (max_zone_peers + 1) * 2 > group.voters.len();
+        // A zone with a majority of the voters is a single point of failure. That need is returned even without a better node, so
+        // that the group is reported as blocked.
+        let zone_has_majority = (current_peers + 1) * 2 > group.voters.len();
         let can_improve = self
             .min_zone_peers(from, &nodes, Host::is_wanted)
-            .is_some_and(|zone_peers| zone_peers < max_zone_peers);
+            .is_some_and(|fewest_peers| fewest_peers < current_peers);
         let is_movable = planner.hosts[&from].node.wish != Wish::Maintenance;
         (is_movable && (zone_has_majority || can_improve))
-            .then(|| self.need(Reason::Zones, Some(from), &nodes, max_zone_peers - 1))
+            .then(|| self.need_with_target(Reason::Zones, Some(from), &nodes, current_peers - 1))
     }
 
     /// Finds the move that takes a voter off a leaving node.
@@ -213,13 +212,13 @@ impl GroupCheck<'_> {
                 .min_zone_peers(from, &nodes, Host::is_staying)
                 .unwrap_or(0);
             let max_zone_peers = fewest.max(self.planner.zone_peers(self.group, Some(from), from));
-            self.need(Reason::Drain, Some(from), &nodes, max_zone_peers)
+            self.need_with_target(Reason::Drain, Some(from), &nodes, max_zone_peers)
         }))
     }
 
-    /// Returns the need to replace `from`, with the best target among `nodes`. The target may have at most `max_zone_peers` zone
-    /// peers, and `usize::MAX` means no limit.
-    fn need(
+    /// Returns the need to add the best target among `nodes`, and to remove the voter `from`, if any. The target may have at most
+    /// `max_zone_peers` zone peers.
+    fn need_with_target(
         &self,
         reason: Reason,
         from: Option<u32>,
@@ -278,7 +277,7 @@ impl GroupCheck<'_> {
     }
 
     /// Returns the number of voters that the group should have. The operator's request takes priority over `Group::wanted`.
-    fn wanted_voters(&self) -> usize {
+    fn wanted_voter_count(&self) -> usize {
         let sizes = [self.group.destination.len(), self.group.wanted];
         sizes
             .into_iter()

@@ -22,7 +22,7 @@ pub(crate) struct Round {
     /// busy, and a large group's move to that node would never start.
     pub reserved: Vec<u32>,
     /// The voters of the groups whose move waits because their leader is busy with other moves.
-    delayed: FxHashSet<u32>,
+    voters_waiting_for_leader: FxHashSet<u32>,
 }
 
 impl Round {
@@ -51,7 +51,9 @@ impl Planner {
         let mut groups_to_move = Vec::new();
         for id in changed {
             match self.verdict(id, &[]) {
-                Verdict::Start(Move { reason, .. }) | Verdict::Wait(reason, _) => {
+                Verdict::Start(Move { reason, .. })
+                | Verdict::WaitForLeader(reason)
+                | Verdict::WaitForTarget(reason, _) => {
                     groups_to_move.push(self.urgency(id, reason));
                 }
                 verdict @ (Verdict::Idle
@@ -70,7 +72,7 @@ impl Planner {
             .iter_mut()
             .filter_map(|(id, cell)| std::mem::take(&mut cell.has_load_changed).then_some(*id));
         for cell in cells_with_changed_load.collect::<Vec<_>>() {
-            self.balance_cell(cell, &mut round);
+            self.relieve_and_balance(cell, &mut round);
         }
         round.steps
     }
@@ -95,20 +97,20 @@ impl Planner {
             .groups
             .iter()
             .filter(|(_, entry)| entry.group.moving.is_some());
-        let mut moving: Vec<u32> = in_progress.map(|(id, _)| *id).collect();
+        let mut moving_groups: Vec<u32> = in_progress.map(|(id, _)| *id).collect();
         let mut steps = Vec::new();
         for _ in 0..PLAN_ROUNDS + PLAN_ROUNDS_PER_GROUP * self.groups.len() {
-            let round = planner.round();
-            moving.extend(
-                round
+            let new_steps = planner.round();
+            moving_groups.extend(
+                new_steps
                     .iter()
                     .map(|(Step::Start(id, _) | Step::Undo(id))| *id),
             );
-            steps.extend(round);
-            if moving.is_empty() {
+            steps.extend(new_steps);
+            if moving_groups.is_empty() {
                 break;
             }
-            for id in moving.drain(..) {
+            for id in moving_groups.drain(..) {
                 planner.finish(id);
             }
         }
@@ -128,21 +130,25 @@ impl Planner {
             Verdict::Blocked(blocked) | Verdict::BlockedBySpace(blocked) => Some(blocked),
             // A group whose move is undone is reported only if it has lost its quorum.
             Verdict::Undo => self.lack_of_quorum(id),
-            Verdict::Idle | Verdict::Start(_) | Verdict::Wait(..) => None,
+            Verdict::Idle
+            | Verdict::Start(_)
+            | Verdict::WaitForLeader(_)
+            | Verdict::WaitForTarget(..) => None,
         };
         groups.into_iter().filter_map(report).collect()
     }
 
     /// Records the start of a move, and adds it to the round's steps.
     pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
-        // An earlier failure on the target node does not apply to the new replica. No node has the id 0.
+        // An earlier failure on the target node does not apply to the new replica. A move without a target removes nothing here,
+        // because no node has the id 0.
         self.failed.remove(&(id, moving.to.unwrap_or(0)));
 
         let group = Group {
             moving: Some(moving),
             ..self.groups[&id].group.clone()
         };
-        self.replace(
+        self.store_and_examine(
             id,
             Some(Entry {
                 group,
@@ -181,23 +187,27 @@ impl Planner {
     fn apply(&mut self, id: u32, verdict: Verdict, round: &mut Round) {
         self.blocked_groups.remove(&id);
         // An essential group, such as the cluster's metadata group, is examined in every round, because it can use the nodes of
-        // all cells.
+        // all cells. A group that waits for other moves or for disk space is also examined again in the next round.
         if self.groups[&id].group.is_essential
-            || matches!(verdict, Verdict::Wait(..) | Verdict::BlockedBySpace(_))
+            || matches!(
+                verdict,
+                Verdict::WaitForLeader(_) | Verdict::WaitForTarget(..) | Verdict::BlockedBySpace(_)
+            )
         {
             self.queued.insert(id);
         }
         match verdict {
             // Nothing can be done in this round.
             Verdict::Idle | Verdict::BlockedBySpace(_) => {}
-            // `Wait` names the target node that is busy. `None` means that the group's leader is busy.
-            Verdict::Wait(_, None) => round.delayed.extend(&self.groups[&id].group.voters),
-            Verdict::Wait(_, Some(node)) => round.reserve(node),
+            Verdict::WaitForLeader(_) => round
+                .voters_waiting_for_leader
+                .extend(&self.groups[&id].group.voters),
+            Verdict::WaitForTarget(_, target) => round.reserve(target),
             Verdict::Blocked(_) => _ = self.blocked_groups.insert(id),
             Verdict::Start(moving) => self.start(id, moving, round),
             Verdict::Undo => {
                 let group = self.groups[&id].group.clone();
-                self.replace(
+                self.store_and_examine(
                     id,
                     Some(Entry {
                         group,
@@ -210,13 +220,13 @@ impl Planner {
     }
 
     /// Moves replicas off a cell's full disks, and balances the cell unless a more urgent move waits there.
-    fn balance_cell(&mut self, id: u32, round: &mut Round) {
-        let cell = &self.cells[&id];
+    fn relieve_and_balance(&mut self, cell_id: u32, round: &mut Round) {
+        let cell = &self.cells[&cell_id];
         let nodes = cell.nodes.clone();
         let has_waiting_move = |round: &Round| {
-            nodes
-                .iter()
-                .any(|node| round.reserved.contains(node) || round.delayed.contains(node))
+            nodes.iter().any(|node| {
+                round.reserved.contains(node) || round.voters_waiting_for_leader.contains(node)
+            })
         };
         // The guard stops a cell's moves while many of its nodes fail at once.
         if self.is_paused || cell.guard != Guard::Clear {

@@ -2,6 +2,8 @@
 //!
 //! A cell is a set of nodes that share groups. Its load is first divided among its zones (failure domains), and then among the
 //! nodes of each zone by weight. A node's weight is its disk capacity, and `Host` is the planner's record of a node.
+//!
+//! Each group's voters should be spread evenly over the zones. That rule gives each zone a minimum and a maximum number of replicas.
 
 use std::collections::BTreeMap;
 
@@ -44,9 +46,9 @@ struct Zone {
     weight: f64,
     /// The zone's current replicas or bytes.
     load: f64,
-    /// The minimum number of replicas that the zone can have while each group is spread evenly over the zones.
+    /// The fewest replicas that the zone can have while each group is spread evenly over the zones.
     min_replicas: f64,
-    /// The corresponding maximum.
+    /// The most replicas that the zone can have under the same condition.
     max_replicas: f64,
     /// The zone's fair part of the cell's load.
     share: f64,
@@ -70,13 +72,15 @@ impl Shares {
             zone.nodes += 1;
             zone.weight += host.weight;
             zone.load += measure.of(host);
-            // `replicas_by_size` is indexed by the group's number of voters. Index 0 is the zone's fixed load.
+            // Index 0 counts the replicas that are not divided among the zones, such as those that the operator has placed.
             zone.min_replicas += host.replicas_by_size[0] as f64;
-            // These are initial values. A zone's share of bytes stays equal to its load, and its share of replicas is set below.
-            (zone.max_replicas, zone.share) = (zone.min_replicas, zone.load);
+            zone.max_replicas = zone.min_replicas;
+            // For bytes, this share is final. For replicas, `divide_by_weight` replaces it.
+            zone.share = zone.load;
         }
         let mut shares = Self { measure, zones };
         if matches!(measure, Measure::Replicas) {
+            // The index into `replicas_by_size` is a group's number of voters.
             for voters in 1..=MAX_SHARED_VOTERS {
                 let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
                 shares.add_to_bounds(voters, replicas as f64 / voters as f64);
@@ -92,8 +96,8 @@ impl Shares {
         zone.share * host.weight / zone.weight
     }
 
-    /// Whether a replica may move from one node's zone to the other's. Neither zone may have a fixed number of replicas, the source
-    /// node must be above its share, and the target node below its share.
+    /// Whether a replica may move from one node's zone to the other's. Each zone's minimum and maximum must differ. The source
+    /// node's load (`Measure::of`) must be above its share (`Shares::of`), and the target node's load below its share.
     pub fn may_move_between_zones(&self, from: &Host, to: &Host) -> bool {
         let (source, target) = (&self.zones[&from.zone], &self.zones[&to.zone]);
         source.min_replicas < source.max_replicas
@@ -102,14 +106,14 @@ impl Shares {
             && self.measure.of(to) < self.of(to)
     }
 
-    /// Adds `groups` groups of `voters` voters each to the minimum and maximum replicas of each zone.
-    fn add_to_bounds(&mut self, voters: usize, groups: f64) {
+    /// Raises each zone's minimum and maximum by the replicas that it gets from `group_count` groups of `voters` voters.
+    fn add_to_bounds(&mut self, voters: usize, group_count: f64) {
         let nodes: Vec<usize> = self.zones.values().map(|zone| zone.nodes).collect();
         let (per_zone, remainder) = spread_over_zones(&nodes, voters);
         for zone in self.zones.values_mut() {
-            zone.min_replicas += groups * zone.nodes.min(per_zone) as f64;
+            zone.min_replicas += group_count * zone.nodes.min(per_zone) as f64;
             zone.max_replicas +=
-                groups * zone.nodes.min(per_zone + usize::from(remainder > 0)) as f64;
+                group_count * zone.nodes.min(per_zone + usize::from(remainder > 0)) as f64;
         }
     }
 

@@ -3,10 +3,11 @@
 //!
 //! The rules are:
 //! - A move starts only while a majority of the group's voters is live.
-//! - A move other than *healing* (replacing a dead voter) also waits until all remaining voters are up.
+//! - A move other than *healing* (replacing a dead or failed voter) also waits until all remaining voters are up.
 //! - No move starts while many nodes fail at once. A `Guard` detects that for each set of nodes that share groups.
 //!
-//! A node's `Health` worsens with the time since its last report: up, late, silent, absent, dead.
+//! A node's `Health` worsens with the time since its last report: up, late, silent, absent, dead. Its `Wish` is the state that the
+//! operator has requested for it. A node is *live* if it is up and not retired. A replica can *fail* while its node is live.
 
 use crate::cell::Guard;
 use crate::choice::Choice;
@@ -22,8 +23,10 @@ pub(crate) enum Verdict {
     Undo,
     /// This move starts now.
     Start(Move),
-    /// The move waits because too many moves are running at this target node, or at the group's leader if `None`.
-    Wait(Reason, Option<u32>),
+    /// The move waits because the group's leader is sending too many snapshots for other moves.
+    WaitForLeader(Reason),
+    /// The move waits because its target, this node, is busy with other moves.
+    WaitForTarget(Reason, u32),
     /// The move is blocked until the group or a node changes, or the planner is resumed after a pause.
     Blocked(Blocked),
     /// Like `Blocked`, but a change of disk use may also end the obstacle.
@@ -65,15 +68,14 @@ impl Planner {
             .get(&id)
             .filter(|entry| entry.group.hold != Some(Hold::Creating))?
             .group;
-        let mut failed = group.voters.iter().copied().filter(|voter| {
+        let mut lost_voters = group.voters.iter().copied().filter(|voter| {
             let node = &self.hosts[voter].node;
-            // A node's `wish` is the state that the operator has requested for it.
             node.health >= Health::Silent || node.wish == Wish::Retired
         });
-        (failed.clone().count() * 2 >= group.voters.len()).then(|| Blocked {
+        (lost_voters.clone().count() * 2 >= group.voters.len()).then(|| Blocked {
             group: id,
             reason: Reason::Heal,
-            from: failed.next(),
+            from: lost_voters.next(),
             obstacle: Obstacle::NoQuorum,
         })
     }
@@ -86,7 +88,7 @@ impl Planner {
             .count()
     }
 
-    /// Whether a move should be undone, because its target has failed or the dead voter that it replaces has returned.
+    /// Whether a move should be undone, because its target is unusable or the dead voter that it replaces has returned.
     fn should_undo(&self, id: u32, moving: Move) -> bool {
         let host = |node: Option<u32>| node.map(|node| &self.hosts[&node]);
         // A move that a restore from a backup is waiting for is undone sooner when its target stops reporting.
@@ -95,12 +97,11 @@ impl Planner {
         } else {
             Health::Absent
         };
-        // A node is *wanted* unless the operator is removing it from the cluster.
-        let target_has_failed =
+        let is_target_unusable =
             host(moving.to).is_some_and(|to| to.node.health >= undo_threshold || !to.is_wanted());
         let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
         let replica_works = moving.from.is_none_or(|from| !self.has_failed(id, from));
-        target_has_failed || (moving.reason == Reason::Heal && has_returned && replica_works)
+        is_target_unusable || (moving.reason == Reason::Heal && has_returned && replica_works)
     }
 }
 
@@ -128,7 +129,13 @@ impl GroupCheck<'_> {
         let mut first_obstacle = Verdict::Idle;
         for need in self.needs() {
             match (self.check_need(need), first_obstacle) {
-                (verdict @ (Verdict::Undo | Verdict::Start(_) | Verdict::Wait(..)), _) => {
+                (
+                    verdict @ (Verdict::Undo
+                    | Verdict::Start(_)
+                    | Verdict::WaitForLeader(_)
+                    | Verdict::WaitForTarget(..)),
+                    _,
+                ) => {
                     return verdict;
                 }
                 (verdict, Verdict::Idle) => first_obstacle = verdict,
@@ -165,16 +172,16 @@ impl GroupCheck<'_> {
         // The voter that a move removes may be down. A move that only spreads the voters over zones is the exception, so that a
         // brief outage of a zone causes no such move.
         let may_be_down = from.filter(|_| reason != Reason::Zones);
-        let is_voter_down = self
+        let is_other_voter_down = self
             .voters(|host| !host.is_live())
             .any(|voter| Some(voter) != may_be_down);
-        let live = planner.live_voters(group);
-        // A voter whose replica has failed may still vote while its node is live. Removing that voter without a replacement can
-        // lose the quorum.
+        let live_voters = planner.live_voters(group);
+        // Healing normally proceeds while another voter is down. The exception is the removal of a failed replica from a live node,
+        // without a replacement. That replica may still vote, so its removal could cost the group its quorum.
         let removes_live_vote =
             to.is_none() && from.is_some_and(|node| planner.hosts[&node].is_live());
         match to {
-            // `Tripped` means a mass failure. It is the reported obstacle, unless a move other than healing has no target anyway.
+            // `Tripped` means a mass failure. A move other than healing that has no target reports the lack of a target instead.
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
             }
@@ -182,15 +189,18 @@ impl GroupCheck<'_> {
             Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(no_target_obstacle)),
             // Late nodes suggest a mass failure, or leave the group without a live majority. They soon become up or silent, and
             // either change makes the planner examine the group again.
-            _ if guard == Guard::Suspected || live * 2 <= group.voters.len() => Verdict::Idle,
-            _ if (reason != Reason::Heal || removes_live_vote) && is_voter_down => {
+            _ if guard == Guard::Suspected || live_voters * 2 <= group.voters.len() => {
+                Verdict::Idle
+            }
+            _ if (reason != Reason::Heal || removes_live_vote) && is_other_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
             _ if planner.is_paused && !is_needed_by_restore => {
                 Verdict::Blocked(blocked(Obstacle::Paused))
             }
-            Some(Choice::Busy(node)) => Verdict::Wait(reason, node),
+            Some(Choice::Busy(None)) => Verdict::WaitForLeader(reason),
+            Some(Choice::Busy(Some(target))) => Verdict::WaitForTarget(reason, target),
             Some(Choice::Node(to)) => Verdict::Start(Move {
                 from,
                 to: Some(to),

@@ -2,6 +2,17 @@
 //!
 //! A tenant is the owner of one group. The directory, which holds the cluster's metadata, gives each tenant an id and a
 //! generation number that rises when the tenant's credentials are rotated.
+//!
+//! Three kinds of certificate restrict their client to one group:
+//!
+//! | Issued by | Contains | The group is selected by |
+//! |---|---|---|
+//! | The cluster's client CA (`certs client --host`) | The marker URI, and host names | A host name |
+//! | The cluster's client CA (`group credentials`) | The marker URI, and an identity URI | The tenant in the identity URI |
+//! | The tenant's own CA (`tenant_authority`) | That CA's key identifier | The tenant in the key identifier |
+//!
+//! The *marker URI* is the constant `TENANT_URI`, and is the same for all tenants. An *identity URI* is built by the function
+//! `tenant_uri`, and names one tenant.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,18 +23,20 @@ use x509_parser::prelude::{AttributeTypeAndValue, FromDer, GeneralName, X509Cert
 
 use super::tenant_authority::issuing_tenant;
 
-/// The URI name that restricts a certificate to one group. One of the certificate's host names must select that group, or the node
-/// refuses the certificate.
+/// The marker URI, which says that a certificate is restricted to one group, but not to which group.
+///
+/// Another name in the certificate, such as a host name or an identity URI, must select the group. The node otherwise refuses the
+/// client's requests.
 pub const TENANT_URI: &str = "multiraft://tenant";
 
-/// Returns the URI that names a tenant and a generation of its credentials: `multiraft://DIRECTORY/tenant/ID/GENERATION`.
+/// Returns the identity URI of a tenant and a generation of its credentials: `multiraft://DIRECTORY/tenant/ID/GENERATION`.
 ///
 /// A directory never reuses a tenant's id. Different directories assign the same ids, so the URI includes the directory's id.
 pub fn tenant_uri(directory_id: u64, tenant_id: u32, generation: u32) -> String {
     format!("multiraft://{directory_id}/tenant/{tenant_id}/{generation}")
 }
 
-/// The tenant that a certificate claims, through a [`tenant_uri`] or through the key identifier of the tenant's own CA.
+/// The tenant that a certificate claims, through an identity URI or through the key identifier of the tenant's own CA.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TenantClaim {
     pub directory_id: u64,
@@ -32,10 +45,15 @@ pub(crate) struct TenantClaim {
 }
 
 impl TenantClaim {
-    /// Parses a tenant URI. Returns `None` for an unrelated URI, and an error for a malformed tenant URI, which
-    /// must not be ignored.
-    fn parse(uri: &str) -> Option<Result<Self, X509Error>> {
-        let (directory_id, rest) = uri.strip_prefix("multiraft://")?.split_once("/tenant/")?;
+    /// Parses an identity URI. Returns `None` for an unrelated URI. A malformed identity URI is an error, because ignoring it could
+    /// lift the certificate's restriction.
+    fn parse(uri: &str) -> Result<Option<Self>, X509Error> {
+        let parts = uri
+            .strip_prefix("multiraft://")
+            .and_then(|rest| rest.split_once("/tenant/"));
+        let Some((directory_id, rest)) = parts else {
+            return Ok(None);
+        };
         let claim = rest.split_once('/').and_then(|(tenant, generation)| {
             Some(Self {
                 directory_id: directory_id.parse().ok()?,
@@ -43,7 +61,7 @@ impl TenantClaim {
                 generation: generation.parse().ok()?,
             })
         });
-        Some(claim.ok_or(X509Error::InvalidExtensions))
+        claim.map(Some).ok_or(X509Error::InvalidExtensions)
     }
 }
 
@@ -60,7 +78,7 @@ pub struct ClientNames {
     pub common: Option<String>,
     /// The host names.
     pub hosts: Vec<String>,
-    /// Whether the certificate is restricted to one group, by [`TENANT_URI`] or because a tenant's own CA issued it.
+    /// Whether the certificate must select one group, because it has the marker [`TENANT_URI`] or a tenant's own CA issued it.
     pub is_tenant: bool,
     /// Whether the common name comes from a bearer token instead of a certificate.
     pub is_token: bool,
@@ -68,14 +86,14 @@ pub struct ClientNames {
 
 /// A client's parsed certificate. It is parsed once per connection, and added to the extensions of each request.
 #[derive(Debug, Clone)]
-pub struct ClientCertificate(
+pub struct ClientCertificate {
     /// The names, or the error that prevented their parsing.
-    Arc<Result<ClientNames, X509Error>>,
-    /// The expiry time, in seconds since 1970.
-    Option<i64>,
+    names: Arc<Result<ClientNames, X509Error>>,
+    /// The last second of validity, in seconds since 1970. `None` for a placeholder or an unparsable certificate.
+    expiry: Option<i64>,
     /// The tenant that the certificate claims, if any.
-    Option<TenantInfo>,
-);
+    tenant: Option<TenantInfo>,
+}
 
 /// The tenant information in a certificate.
 #[derive(Debug, Clone)]
@@ -91,17 +109,24 @@ impl ClientCertificate {
     pub fn read(certificate: &[u8]) -> Self {
         let mut tenant = None;
         let names = ClientNames::parse_with_tenant(certificate, &mut tenant);
-        Self(Arc::new(names), expiry(certificate), tenant)
+        Self {
+            names: Arc::new(names),
+            expiry: expiry(certificate),
+            tenant,
+        }
     }
 
     /// Returns the tenant that the certificate claims.
     pub(crate) fn tenant(&self) -> Option<TenantClaim> {
-        self.2.as_ref().map(|tenant| tenant.claim)
+        self.tenant.as_ref().map(|tenant| tenant.claim)
     }
 
     /// Returns the user name for etcd's authorization.
     pub(crate) fn user(&self) -> Option<&String> {
-        let tenant_user = self.2.as_ref().and_then(|tenant| tenant.user.as_deref());
+        let tenant_user = self
+            .tenant
+            .as_ref()
+            .and_then(|tenant| tenant.user.as_deref());
         tenant_user.or(self.names()?.common.as_ref())
     }
 
@@ -112,18 +137,26 @@ impl ClientCertificate {
             is_token: true,
             ..ClientNames::default()
         };
-        Self(Arc::new(Ok(names)), None, None)
+        Self::placeholder(names)
     }
 
     /// Returns a placeholder certificate without names. The clients of a plaintext listener get it, because they cannot present
     /// a certificate.
     pub(crate) fn nameless() -> Self {
-        Self(Arc::new(Ok(ClientNames::default())), None, None)
+        Self::placeholder(ClientNames::default())
+    }
+
+    fn placeholder(names: ClientNames) -> Self {
+        Self {
+            names: Arc::new(Ok(names)),
+            expiry: None,
+            tenant: None,
+        }
     }
 
     /// Returns the certificate's names, if they could be parsed.
     pub fn names(&self) -> Option<&ClientNames> {
-        self.0.as_ref().as_ref().ok()
+        self.names.as_ref().as_ref().ok()
     }
 
     /// Returns the remaining validity, including the certificate's last second.
@@ -131,7 +164,7 @@ impl ClientCertificate {
     /// An unparsable certificate never expires, but its requests are refused.
     pub fn valid_for(&self) -> Duration {
         let expiry_seconds = self
-            .1
+            .expiry
             .map_or(u64::MAX, |last_second| last_second.unsigned_abs() + 1);
         // The wall clock, as corrected by a majority of the nodes.
         let now = multiraft_kv::clock::agreed();
@@ -145,7 +178,7 @@ impl ClientNames {
     /// A certificate with unparsable names is refused. One of those names may restrict it to one group, so ignoring them would
     /// grant access to all groups.
     pub fn of(extensions: &Extensions) -> Result<Option<&Self>, Status> {
-        let Some(ClientCertificate(names, ..)) = extensions.get() else {
+        let Some(ClientCertificate { names, .. }) = extensions.get() else {
             return Ok(None);
         };
         let names = names.as_ref().as_ref().map_err(|error| {
@@ -165,7 +198,7 @@ impl ClientNames {
         let common = certificate.subject().iter_common_name().last(); // Go, and so etcd, uses the last one
         let common = common.map(AttributeTypeAndValue::as_str).transpose()?;
         // A certificate from a tenant's own CA identifies only that tenant and a user. Its other names are ignored.
-        if let Some(claim) = issuing_tenant(&certificate).transpose()? {
+        if let Some(claim) = issuing_tenant(&certificate)? {
             let user = common.map(|name| Arc::new(name.to_owned()));
             *tenant = Some(TenantInfo { claim, user });
             return Ok(Self {
@@ -183,12 +216,12 @@ impl ClientNames {
                 GeneralName::DNSName(name) => hosts.push((*name).to_owned()),
                 GeneralName::URI(TENANT_URI) => is_tenant = true,
                 GeneralName::URI(uri) => {
-                    let claim = TenantClaim::parse(uri).transpose()?;
-                    // A certificate may name at most one tenant.
-                    if claim.is_some_and(|claim| {
-                        tenant.replace(TenantInfo { claim, user: None }).is_some()
-                    }) {
-                        return Err(X509Error::InvalidExtensions);
+                    if let Some(claim) = TenantClaim::parse(uri)? {
+                        let earlier_tenant = tenant.replace(TenantInfo { claim, user: None });
+                        // A certificate may name at most one tenant.
+                        if earlier_tenant.is_some() {
+                            return Err(X509Error::InvalidExtensions);
+                        }
                     }
                 }
                 GeneralName::Invalid(..) => return Err(X509Error::InvalidExtensions),

@@ -10,7 +10,7 @@ use axum::http::{Request, header};
 use parking_lot::Mutex;
 use tonic::Status;
 
-use super::certificate::ClientCertificate;
+use super::certificate::{ClientCertificate, ClientNames};
 use super::{Access, SharedAccess, token_hash, unidentified_error};
 use crate::methods::is_grpc;
 
@@ -23,7 +23,7 @@ pub(crate) struct Principal {
     access: Option<SharedAccess>,
     certificate: Option<ClientCertificate>,
     /// The hashes of the valid tokens that the client has presented on this connection.
-    tokens: Mutex<BTreeSet<[u8; 32]>>,
+    token_hashes: Mutex<BTreeSet<[u8; 32]>>,
 }
 
 impl Principal {
@@ -31,7 +31,7 @@ impl Principal {
         Arc::new(Self {
             access,
             certificate,
-            tokens: Mutex::default(),
+            token_hashes: Mutex::default(),
         })
     }
 
@@ -43,16 +43,18 @@ impl Principal {
         let Some(access) = self.access.as_ref().map(SharedAccess::borrow) else {
             return Ok(());
         };
-        let token = request.headers().get(header::AUTHORIZATION);
-        let token = token
+        let hash = request
+            .headers()
+            .get(header::AUTHORIZATION)
             .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "))
             .map(token_hash);
-        let identity = token.and_then(|token| access.tokens.get(&token));
-        if identity.is_some() {
+        // A known token's identity is a placeholder certificate with the name of the token's client.
+        let token_identity = hash.and_then(|hash| access.tokens.get(&hash));
+        if token_identity.is_some() {
             request.headers_mut().remove(header::AUTHORIZATION);
-            self.tokens.lock().extend(token);
+            self.token_hashes.lock().extend(hash);
         }
-        match identity.or(self.certificate.as_ref()) {
+        match token_identity.or(self.certificate.as_ref()) {
             Some(identity) => drop(request.extensions_mut().insert(identity.clone())),
             None if access.needs_identity && is_grpc(request) => return Err(unidentified_error()),
             // The request stays anonymous. Its handler decides whether that suffices.
@@ -65,26 +67,27 @@ impl Principal {
     ///
     /// Call this before the connection's first request.
     pub fn access_lost(self: Arc<Self>) -> impl Future<Output = ()> {
-        let rules = self
+        let subscription = self
             .access
             .as_ref()
             .map(|access| (access.subscribe(), Arc::clone(&access.borrow())));
         async move {
-            let Some((mut rules, mut old)) = rules else {
+            let Some((mut reloads, mut old)) = subscription else {
                 return std::future::pending().await;
             };
             loop {
                 let is_anonymous = || {
                     old.needs_identity
                         && self.certificate.is_none()
-                        && self.tokens.lock().is_empty()
+                        && self.token_hashes.lock().is_empty()
                 };
                 tokio::select! {
                     // New rules are compared with the old ones below.
-                    _ = rules.changed() => {}
+                    _ = reloads.changed() => {}
+                    // The second check is needed because the client may present a token during the sleep.
                     () = tokio::time::sleep(ANONYMOUS_TIMEOUT), if is_anonymous() => if is_anonymous() { return },
                 }
-                let new = Arc::clone(&rules.borrow_and_update());
+                let new = Arc::clone(&reloads.borrow_and_update());
                 if self.loses_access(&old, &new) {
                     return;
                 }
@@ -95,28 +98,21 @@ impl Principal {
 
     /// Returns whether the new rules remove or rename one of the client's tokens, lower its role, or end its access to keys.
     fn loses_access(&self, old: &Access, new: &Access) -> bool {
-        let tokens = self.tokens.lock();
-        // Each item has the names of one credential under the old and the new rules. A certificate's names never change.
-        let names = tokens.iter().map(|token| {
-            [old, new].map(|rules| rules.tokens.get(token).and_then(ClientCertificate::names))
-        });
-        let certificate_names = self
-            .certificate
-            .iter()
-            .filter_map(ClientCertificate::names)
-            .map(|names| [Some(names); 2]);
-        names
-            .chain(certificate_names)
-            .any(|[old_names, new_names]| {
-                // A token that was removed or renamed counts as lost access.
-                let Some(names) =
-                    new_names.filter(|_| old_names.is_none() || old_names == new_names)
-                else {
-                    return true;
-                };
-                let name = names.common.as_deref();
-                new.role(name) < old.role(name)
-                    || (old.check_keys(names).is_ok() && new.check_keys(names).is_err())
-            })
+        let has_fewer_rights = |names: &ClientNames| {
+            let name = names.common.as_deref();
+            new.role(name) < old.role(name)
+                || (old.check_keys(names).is_ok() && new.check_keys(names).is_err())
+        };
+        let token_loses_access = |hash: &[u8; 32]| {
+            let old_names = old.tokens.get(hash).and_then(ClientCertificate::names);
+            let Some(new_names) = new.tokens.get(hash).and_then(ClientCertificate::names) else {
+                return true; // the token was removed
+            };
+            let is_renamed = old_names.is_some_and(|old_names| old_names != new_names);
+            is_renamed || has_fewer_rights(new_names)
+        };
+        let certificate_names = self.certificate.as_ref().and_then(ClientCertificate::names);
+        self.token_hashes.lock().iter().any(token_loses_access)
+            || certificate_names.is_some_and(has_fewer_rights)
     }
 }

@@ -54,22 +54,25 @@ fn parse_identifier(bytes: &[u8]) -> Option<TenantClaim> {
     })
 }
 
-/// Returns the tenant whose CA a certificate names as its issuer, or `None` if the issuer is not a tenant CA.
+/// Returns the tenant whose CA a certificate names as its issuer, or `None` if the issuer is not a tenant CA. Fails if the issuer
+/// is a tenant CA, but the certificate has no valid key identifier of that CA. The signature is not verified here.
 pub(super) fn issuing_tenant(
     certificate: &X509Certificate,
-) -> Option<Result<TenantClaim, X509Error>> {
+) -> Result<Option<TenantClaim>, X509Error> {
     // The first two bytes are the tag and the length of the outer sequence.
-    (certificate.issuer().as_raw().get(2..) == Some(SUBJECT)).then(|| {
-        let claim = certificate.iter_extensions().find_map(|extension| {
-            match extension.parsed_extension() {
+    if certificate.issuer().as_raw().get(2..) != Some(SUBJECT) {
+        return Ok(None);
+    }
+    let claim =
+        certificate
+            .iter_extensions()
+            .find_map(|extension| match extension.parsed_extension() {
                 ParsedExtension::AuthorityKeyIdentifier(authority) => {
                     parse_identifier(authority.key_identifier.as_ref()?.0)
                 }
                 _ => None,
-            }
-        });
-        claim.ok_or(X509Error::InvalidExtensions)
-    })
+            });
+    claim.map(Some).ok_or(X509Error::InvalidExtensions)
 }
 
 /// Provides the public keys of the tenant CAs.
@@ -87,7 +90,7 @@ pub(super) struct TenantVerifier {
     allowed_names: HostCheck,
     keys: Option<Arc<dyn TenantKeys>>,
     /// The issuers that the server advertises. Go's TLS library withholds a certificate whose issuer is not listed.
-    subjects: Vec<DistinguishedName>,
+    advertised_issuers: Vec<DistinguishedName>,
 }
 
 impl TenantVerifier {
@@ -100,7 +103,7 @@ impl TenantVerifier {
         if keys.is_none() && !allowed_names.filters() {
             return inner;
         }
-        let subjects = [
+        let advertised_issuers = [
             inner.root_hint_subjects(),
             &[DistinguishedName::in_sequence(SUBJECT)],
         ]
@@ -109,7 +112,7 @@ impl TenantVerifier {
             inner,
             allowed_names,
             keys,
-            subjects,
+            advertised_issuers,
         })
     }
 }
@@ -124,13 +127,14 @@ impl ClientCertVerifier for TenantVerifier {
         if !self.allowed_names.allows(leaf) {
             return Err(CertificateError::NotValidForName.into());
         }
-        let parsed = X509Certificate::from_der(leaf).ok();
-        let Some(claim) = parsed.and_then(|(_, parsed)| issuing_tenant(&parsed)) else {
-            return self.inner.verify_client_cert(leaf, intermediates, now);
+        // An unparsable certificate is left to the inner verifier.
+        let claim =
+            X509Certificate::from_der(leaf).map_or(Ok(None), |(_, parsed)| issuing_tenant(&parsed));
+        let key = match claim {
+            Ok(None) => return self.inner.verify_client_cert(leaf, intermediates, now),
+            Ok(Some(claim)) => self.keys.as_ref().and_then(|keys| keys.public_key(claim)),
+            Err(_) => None,
         };
-        let key = claim
-            .ok()
-            .and_then(|claim| self.keys.as_ref()?.public_key(claim));
         let key = key.ok_or(CertificateError::ApplicationVerificationFailure)?;
         // The claimed tenant's CA is the only trust anchor, and no intermediate certificate is accepted.
         let roots = vec![TrustAnchor {
@@ -153,7 +157,7 @@ impl ClientCertVerifier for TenantVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        &self.subjects
+        &self.advertised_issuers
     }
 
     fn verify_tls12_signature(

@@ -22,10 +22,17 @@ use crate::config::TlsPolicy;
 ///
 /// `Renewed` rebuilds the configuration whenever the files change.
 #[derive(Clone)]
-pub struct Certificates(Arc<Renewed<ActiveConfig>>);
+pub struct Certificates {
+    config: Arc<Renewed<ActiveConfig>>,
+}
 
-/// The server's TLS configuration (`.0`), and the verifier for client certificates (`.1`), which exists only with a client CA.
-type ActiveConfig = (Arc<ServerConfig>, Option<Arc<dyn ClientCertVerifier>>);
+/// The configuration that was built from the current contents of the files.
+#[derive(Clone)]
+struct ActiveConfig {
+    server: Arc<ServerConfig>,
+    /// The verifier for client certificates, which exists only with a client CA.
+    client_verifier: Option<Arc<dyn ClientCertVerifier>>,
+}
 
 /// How to treat a client without a certificate when a client CA is configured.
 #[derive(Debug, Clone, Copy)]
@@ -56,27 +63,27 @@ impl Certificates {
         Renewed::open(files, move |files, loaded| {
             server_config(files, loaded, uncertified, &policy, tenant_keys.clone())
         })
-        .map(Self)
+        .map(|config| Self { config })
     }
 
     /// Returns whether clients are asked for certificates.
     pub fn asks(&self) -> bool {
-        self.0.current().1.is_some()
+        self.config.current().client_verifier.is_some()
     }
 
     /// Returns the current client verifier. It is replaced when the CAs or revocation lists change.
     pub(crate) fn verifier(&self) -> Option<Arc<dyn ClientCertVerifier>> {
-        self.0.current().1
+        self.config.current().client_verifier
     }
 
     /// Returns an acceptor with the current certificates, for one handshake.
     pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.0.current().0)
+        TlsAcceptor::from(self.config.current().server)
     }
 
     /// Verifies a client's chain as a handshake would now. An empty chain passes unless a certificate is required.
     pub(crate) fn verify(&self, chain: &[CertificateDer<'_>]) -> Result<(), TlsError> {
-        match (self.0.current().1, chain) {
+        match (self.config.current().client_verifier, chain) {
             (Some(verifier), [leaf, intermediates @ ..]) => verifier
                 .verify_client_cert(leaf, intermediates, ClusterTime::now())
                 .map(drop),
@@ -89,7 +96,7 @@ impl Certificates {
 
     /// Completes when a client's chain stops being valid, because a certificate was revoked or its CA was removed.
     pub async fn revoked(self, chain: Vec<CertificateDer<'static>>) {
-        let mut reloads = self.0.subscribe();
+        let mut reloads = self.config.subscribe();
         loop {
             if !chain.is_empty() && self.verify(&chain).is_err() {
                 return;
@@ -100,17 +107,17 @@ impl Certificates {
 
     /// Returns the certificate that the server currently presents, as DER.
     pub fn shown(&self) -> Vec<u8> {
-        self.0.shown()
+        self.config.shown()
     }
 
     /// Returns the command-line flags of the files whose current contents are unusable.
     pub(crate) fn refused_files(&self) -> Vec<&'static str> {
-        self.0.refused_files()
+        self.config.refused_files()
     }
 
     /// Reloads the files periodically, until the future is dropped.
     pub async fn renew_forever(self) {
-        self.0.renew_forever().await;
+        self.config.renew_forever().await;
     }
 }
 
@@ -219,5 +226,8 @@ fn server_config(
     config.time_provider = Arc::new(ClusterTime);
     // HTTP/1.1 is for clients of the HTTP pages that do not support HTTP/2.
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok((Arc::new(config), verifier))
+    Ok(ActiveConfig {
+        server: Arc::new(config),
+        client_verifier: verifier,
+    })
 }

@@ -9,6 +9,8 @@
 //! - The rate limit of the client's address, which equals that of a busy group.
 //! - The connection's own slow refill. An abuser at the same address can therefore delay a well-behaved connection only briefly.
 //!
+//! Rate limits are counted in *request units* (see `Cost`). One unit equals 16 frames of balance.
+//!
 //! An address is also charged for each new connection, before the handshake ([`ConnectionRate`]).
 //!
 //! `docs/internals/admission.md#addresses` lists the cost of each kind of work, and how long a new connection waits.
@@ -30,35 +32,35 @@ use super::frames::{DATA, Scanner};
 use super::rate::AddressLane;
 use super::{Cost, Tenants};
 
-/// The number of frames that cost one request unit, the unit in which rate limits are counted (see [`Cost`]).
-const UNIT_FRAMES: u32 = 16;
-/// One request unit (see [`Cost`]), as an amount of balance.
-const UNIT: i64 = UNIT_FRAMES as i64;
+/// The number of frames that cost one request unit.
+const FRAMES_PER_UNIT: u32 = 16;
+/// The same number in the type of a balance.
+const BALANCE_PER_UNIT: i64 = FRAMES_PER_UNIT as i64;
 /// The balance of a new connection.
-const INITIAL_BALANCE: i64 = 64 * UNIT;
+const INITIAL_BALANCE: i64 = 64 * BALANCE_PER_UNIT;
 /// The balance of a new connection whose address is throttled for opening too many connections. With the usual initial balance,
 /// each new connection would bring more credit than it costs.
-const THROTTLED_BALANCE: i64 = 4 * UNIT;
+const THROTTLED_BALANCE: i64 = 4 * BALANCE_PER_UNIT;
 /// Upper bound for a balance. It is large because the frames of many calls arrive before the first call completes.
-const MAX_BALANCE: i64 = 1024 * UNIT;
+const MAX_BALANCE: i64 = 1024 * BALANCE_PER_UNIT;
 /// A connection gains one frame per interval, for its pings and probes. This equals four units per second.
 const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
-/// The largest single charge to a rate-limited address. The address's token bucket caps how far it can be overdrawn, so part of a
-/// larger charge would be lost. The balance may also rise while the connection waits, which makes further charges unnecessary.
-const MAX_CHARGE_FRAMES: u32 = 64 * UNIT_FRAMES;
+/// The most of a deficit that is charged to a rate-limited address at once. The address's token bucket caps its debt, so it would
+/// forgive part of a larger charge. The balance may also rise during the wait, and the rest of the deficit then needs no charge.
+const MAX_CHARGE_FRAMES: u32 = 64 * FRAMES_PER_UNIT;
 /// Message bytes that cost one request unit, if the message's decoding is not charged to a group.
 const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
 /// Bytes of HTTP/2 headers or settings, or of HTTP/1 input, that count as one additional frame.
 const CONTROL_BYTES_PER_FRAME: usize = 256;
 /// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
 const BODY_BYTES_PER_FRAME: usize = 16 << 10;
-/// Limits the refund of decoding time to one frame for this many message bytes that were charged to a group. The refund is thus at
-/// most half of the group's charge.
+/// A connection is charged for the time that decoding a message takes, and gets a refund if a group is then charged for the message.
+/// The refund is at most one frame for this many bytes of the message, which is half of the group's charge.
 const BYTES_PER_REFUNDED_FRAME: usize = 128;
 /// Bytes of served data for which the balance is credited one frame.
 const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
 /// Thread time that costs one request unit, as in [`Cost::of_time`].
-const UNIT_TIME: Duration = Duration::from_micros(100);
+const TIME_PER_UNIT: Duration = Duration::from_micros(100);
 
 /// Converts a count to an amount of balance. It saturates at `i32::MAX`, so that sums cannot overflow.
 fn to_balance(count: usize) -> i64 {
@@ -67,7 +69,7 @@ fn to_balance(count: usize) -> i64 {
 
 /// Converts thread time to frames.
 fn time_to_frames(time: Duration) -> i64 {
-    let frames = (time * UNIT_FRAMES).as_micros() / UNIT_TIME.as_micros();
+    let frames = (time * FRAMES_PER_UNIT).as_micros() / TIME_PER_UNIT.as_micros();
     to_balance(usize::try_from(frames).unwrap_or(usize::MAX))
 }
 
@@ -110,48 +112,52 @@ impl ConnectionRate {
 
 /// The credit balance of one connection, in frames.
 #[derive(Debug)]
-pub(crate) struct FrameCredit(AtomicI64);
+pub(crate) struct FrameCredit {
+    frames: AtomicI64,
+}
 
 impl Default for FrameCredit {
     fn default() -> Self {
-        Self(AtomicI64::new(INITIAL_BALANCE))
+        Self {
+            frames: AtomicI64::new(INITIAL_BALANCE),
+        }
     }
 }
 
 impl FrameCredit {
     fn add(&self, frames: i64) {
-        self.0.fetch_add(frames, Relaxed);
+        self.frames.fetch_add(frames, Relaxed);
     }
 
     /// Lowers the initial balance, because the connection's address is throttled for opening too many connections.
     pub fn on_throttled(&self) {
-        self.0.store(THROTTLED_BALANCE, Relaxed);
+        self.frames.store(THROTTLED_BALANCE, Relaxed);
     }
 
     /// Accounts for a finished call. `bytes` is the size of its largest message.
     pub fn on_call(&self, bytes: usize, outcome: Outcome) {
         self.add(match outcome {
-            Outcome::Paid => UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME),
-            Outcome::Failed => -UNIT,
+            Outcome::Paid => BALANCE_PER_UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME),
+            Outcome::Failed => -BALANCE_PER_UNIT,
             Outcome::Served | Outcome::Rejected => {
-                -UNIT * (1 + to_balance(bytes / DECODED_BYTES_PER_UNIT))
+                -BALANCE_PER_UNIT * (1 + to_balance(bytes / DECODED_BYTES_PER_UNIT))
             }
         });
     }
 
-    /// Credits a request frame of a served stream. The frame has `bytes` bytes, and completes `messages` messages. A small frame
-    /// that completes no message earns no credit.
+    /// Refunds one DATA frame that the client has sent on an accepted stream. The frame has `bytes` bytes, and completes `messages`
+    /// messages. A small frame that completes no message is not refunded.
     pub fn on_upload(&self, bytes: usize, messages: usize) {
         self.add((messages > 0 || bytes >= BYTES_PER_CREDITED_FRAME).into());
     }
 
-    /// Charges the thread time that was spent on a request before it reached a group.
-    pub fn on_work(&self, time: Duration) {
+    /// Charges the thread time that decoding a request took before the request reached a group.
+    pub fn charge_decoding(&self, time: Duration) {
         self.add(-time_to_frames(time));
     }
 
     /// Refunds the decoding `time` of a message of `bytes` bytes that was charged to a group.
-    pub fn on_paid_work(&self, time: Duration, bytes: usize) {
+    pub fn refund_decoding(&self, time: Duration, bytes: usize) {
         self.add(time_to_frames(time).min(to_balance(bytes / BYTES_PER_REFUNDED_FRAME)));
     }
 
@@ -176,10 +182,10 @@ pub(crate) enum Outcome {
     Paid,
     /// The call was served without being charged as a whole to a group: it was a stream, or went to one of the node's own services.
     Served,
-    /// The request was for an HTTP page, or failed in a way that well-behaved clients also see: a timeout, no
-    /// leader, or no capacity.
+    /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
+    /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.
     Failed,
-    /// The call was rejected, possibly after its request was decoded but before any group was charged for the bytes.
+    /// The call failed with any other error. Its request may have been decoded at no cost to a group, so its size is charged too.
     Rejected,
 }
 
@@ -229,13 +235,13 @@ impl FrameCounter {
 /// Delays the reads of a connection while its balance is negative.
 pub(crate) struct FrameLimiter {
     balance: Arc<FrameCredit>,
-    frames: FrameCounter,
+    counter: FrameCounter,
     from: IpAddr,
     /// The rate limits of all groups and client addresses.
     tenants: Arc<Tenants>,
     /// The time up to which the periodic refill was credited.
     refilled_at: Instant,
-    /// The task that waits for the address's rate limit. It returns the number of frames that the charge covers.
+    /// The task that waits for the address's rate limit. It returns the frames to add to the balance, or 0 after a timeout.
     pending_charge: Option<JoinHandle<i64>>,
 }
 
@@ -247,12 +253,12 @@ impl FrameLimiter {
         from: IpAddr,
         tenants: Arc<Tenants>,
     ) -> Self {
-        let frames = preface.map_or(FrameCounter::Http1(0), |bytes| {
+        let counter = preface.map_or(FrameCounter::Http1(0), |bytes| {
             FrameCounter::Http2(Scanner::after(bytes))
         });
         Self {
             balance,
-            frames,
+            counter,
             from,
             tenants,
             refilled_at: Instant::now(),
@@ -262,8 +268,8 @@ impl FrameLimiter {
 
     /// Charges the frames in bytes that were just read.
     pub fn count(&mut self, bytes: &[u8]) {
-        self.balance.0.fetch_min(MAX_BALANCE, Relaxed);
-        self.balance.add(-to_balance(self.frames.count(bytes)));
+        self.balance.frames.fetch_min(MAX_BALANCE, Relaxed);
+        self.balance.add(-to_balance(self.counter.count(bytes)));
     }
 
     /// Returns `Ready` when the connection may be read, because its balance is not negative. Charges any deficit to the address.
@@ -274,21 +280,22 @@ impl FrameLimiter {
                     .add(ready!(Pin::new(pending_charge).poll(cx)).unwrap_or(0));
                 self.pending_charge = None;
             }
-            let Some(frames) = self.deficit() else {
+            let Some(deficit) = self.refill_and_get_deficit() else {
                 return Poll::Ready(());
             };
             let address_limit = self.tenants.of_address(self.from);
             let is_limited = address_limit.is_limited();
             let frames = if is_limited {
-                frames.min(MAX_CHARGE_FRAMES)
+                deficit.min(MAX_CHARGE_FRAMES)
             } else {
-                frames
+                deficit
             };
-            let units = frames.div_ceil(UNIT_FRAMES);
-            let (cost, credited_frames) = (Cost::of_units(units), i64::from(units) * UNIT);
+            let units = frames.div_ceil(FRAMES_PER_UNIT);
+            let (cost, credited_frames) =
+                (Cost::of_units(units), i64::from(units) * BALANCE_PER_UNIT);
             if is_limited {
-                // The wait runs in a separate task, because a connection that cannot write is not polled, and would block its
-                // address's wait queue. The wait ends at the latest when the connection's own refill has covered these frames.
+                // A connection that cannot write is not polled. If it waited here, it would block its address's wait queue, so a
+                // separate task waits instead. That task gives up when the connection's own refill has covered these frames.
                 self.pending_charge = Some(tokio::spawn(async move {
                     let paid = timeout(
                         frames * REFILL_INTERVAL,
@@ -304,15 +311,15 @@ impl FrameLimiter {
     }
 
     /// Applies the periodic refill, and returns the remaining deficit in frames, if there is one.
-    fn deficit(&mut self) -> Option<u32> {
-        if self.balance.0.load(Relaxed) >= 0 {
+    fn refill_and_get_deficit(&mut self) -> Option<u32> {
+        if self.balance.frames.load(Relaxed) >= 0 {
             return None;
         }
         let intervals = self.refilled_at.elapsed().as_micros() / REFILL_INTERVAL.as_micros();
         let intervals = u32::try_from(intervals).unwrap_or(u32::MAX);
         self.refilled_at += intervals * REFILL_INTERVAL;
         self.balance.add(INITIAL_BALANCE.min(intervals.into()));
-        let deficit_frames = (-self.balance.0.load(Relaxed)).min(u32::MAX.into());
+        let deficit_frames = (-self.balance.frames.load(Relaxed)).min(u32::MAX.into());
         u32::try_from(deficit_frames)
             .ok()
             .filter(|frames| *frames > 0)
@@ -346,9 +353,9 @@ mod tests {
         let empty = b"\0\0\0\0\x01\0\0\0\x01";
         let bytes = [b"preface", PING, &data, empty, &headers, PING].concat();
         for size in 1..=bytes.len() {
-            let mut frames =
-                FrameLimiter::new(Arc::default(), Some(7), FROM, Arc::default()).frames;
-            let counted: usize = bytes.chunks(size).map(|part| frames.count(part)).sum();
+            let mut counter =
+                FrameLimiter::new(Arc::default(), Some(7), FROM, Arc::default()).counter;
+            let counted: usize = bytes.chunks(size).map(|part| counter.count(part)).sum();
             // Each frame counts once, and the 1024 bytes of headers count as four more.
             assert_eq!(counted, 1 + 1 + 1 + 5 + 1, "in parts of {size}");
         }
@@ -409,7 +416,7 @@ mod tests {
         let mut limiter = limiter(&tenants);
         limiter.balance.on_throttled();
         limiter.count(&PING.repeat(1000));
-        assert!(limiter.deficit().is_some());
+        assert!(limiter.refill_and_get_deficit().is_some());
     }
 
     #[tokio::test]
@@ -429,7 +436,7 @@ mod tests {
         let mut limiter = limiter(&Arc::default());
         (0..100_000).for_each(|_| limiter.balance.on_call(0, Outcome::Paid));
         limiter.count(&PING.repeat(20_000));
-        assert!(limiter.deficit().is_some());
+        assert!(limiter.refill_and_get_deficit().is_some());
     }
 
     #[test]
@@ -452,7 +459,7 @@ mod tests {
                     assert!(call.try_reserve_if_large(at));
                 }
                 call.on_decoding(Duration::from_millis(4), decoded);
-                lowest = lowest.min(limiter.balance.0.load(Relaxed));
+                lowest = lowest.min(limiter.balance.frames.load(Relaxed));
                 call.set_outcome(outcome);
             }
             assert_eq!(lowest == 0, is_free, "{outcome:?}, {decoded}: {lowest}");

@@ -4,7 +4,11 @@
 //! A call and its request's memory are counted from the first header until the last byte of the response is sent. Each call needs a
 //! *slot* in a budget of open calls, and is refused if none is free.
 //!
-//! [`ConnectionUsage::monitor`] checks the connection at a fixed interval, the *period*.
+//! [`ConnectionUsage::monitor`] checks the connection at a fixed interval, the *period*. It finds unread responses through
+//! *tokens*, which are empty `Arc`s that serve only as reference counts:
+//! 1. Each period has its own token.
+//! 2. A response holds a clone of the current token while it waits for the client.
+//! 3. A past period's token that is still alive therefore shows that a response from that period is unread.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -33,9 +37,10 @@ use crate::telemetry::counts::GroupCounts;
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 /// The rate at which a client must read once a response has waited for a whole period.
 const MIN_READ_BYTES_PER_SECOND: u64 = 16 << 10;
-/// The number of periods for which a response may stay unread even if the client reads other responses fast. A connection is also
-/// closed after this many idle periods.
-const MAX_PERIODS: usize = 30;
+/// The number of periods for which a response may stay unread even if the client reads other responses fast.
+const MAX_UNREAD_PERIODS: usize = 30;
+/// A connection is closed after this many periods without a call.
+const MAX_IDLE_PERIODS: usize = 30;
 /// Upper bound for the responses to refused calls (*refusals*) that one client has not read yet. Those responses use memory too.
 const MAX_UNSENT_REFUSALS: usize = 1024;
 
@@ -58,18 +63,16 @@ pub(crate) struct ConnectionUsage {
     pub balance: Arc<FrameCredit>,
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
-    /// This connection's own limit for request bytes.
-    request_memory: Arc<Budget<()>>,
+    /// This connection's own limit for request bytes, which applies in addition to its address's limit in `budgets`.
+    own_request_memory: Arc<Budget<()>>,
     /// This connection's own limit for long-lived streams.
-    streams: Arc<Budget<()>>,
-    /// The token of the current period: an empty value that serves only as a reference count.
-    /// A response that starts to wait for the client holds a clone, so a token that is still
-    /// alive shows that a response from that period is unread.
-    period: Mutex<Arc<()>>,
+    own_streams: Arc<Budget<()>>,
+    /// The token of the current period.
+    period_token: Mutex<Arc<()>>,
     /// The number of calls that were opened in the current period.
-    calls: AtomicU64,
-    /// Each refusal holds a clone until it is sent, so the reference count is the number of unsent refusals.
-    refusals: Arc<()>,
+    calls_in_period: AtomicU64,
+    /// Each refusal holds a clone until it is sent, so the reference count tracks the number of unsent refusals.
+    refusal_token: Arc<()>,
     /// Notified when more than [`MAX_UNSENT_REFUSALS`] refusals are unsent.
     flooded: Notify,
 }
@@ -85,20 +88,36 @@ pub(crate) enum CloseReason {
     Flood,
 }
 
-/// A call's reservation in its address's budget and, for a stream, in its connection's budget.
-type Slot = (Reservation<IpAddr>, Option<Reservation<()>>);
+/// What a call holds while it is open.
+enum Slot {
+    /// An ordinary call's reservation in its address's budget.
+    Call { _of_address: Reservation<IpAddr> },
+    /// A long-lived stream's reservations in the budgets of its address and of its connection.
+    Stream {
+        _of_address: Reservation<IpAddr>,
+        _of_connection: Reservation<()>,
+    },
+    /// No slot was free. The call holds a clone of `ConnectionUsage::refusal_token` instead.
+    Refused { _token: Arc<()> },
+}
+
+/// The work of decoding a call's JSON or gzip.
+#[derive(Clone, Copy, Default)]
+struct Decoding {
+    time: Duration,
+    /// The size of the decoded messages.
+    bytes: usize,
+}
 
 /// The resource usage of one open call.
 pub(crate) struct OpenCall {
     usage: Arc<ConnectionUsage>,
-    /// The call's slot or, for a refused call, a clone of `ConnectionUsage::refusals`.
-    slot: Result<Slot, Arc<()>>,
+    slot: Slot,
     /// The request's memory, reserved in its connection's budget and in its address's budget.
-    request: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
+    request_memory: Mutex<Option<(Reservation<()>, Reservation<IpAddr>)>>,
     /// The largest number of bytes that the request has tried to reserve.
-    bytes: AtomicUsize,
-    /// The time spent on decoding JSON or gzip, and the size of the decoded messages.
-    decoding: Mutex<(Duration, usize)>,
+    peak_request_bytes: AtomicUsize,
+    decoding: Mutex<Decoding>,
     /// How the call has ended, which decides its effect on the connection's balance.
     outcome: Mutex<Outcome>,
     /// The counters of the call's group, once the group is known.
@@ -130,11 +149,11 @@ impl ConnectionBudgets {
             balance: Arc::default(),
             from,
             budgets: Arc::clone(self),
-            request_memory: Budget::new(self.request_memory.max_per_holder()),
-            streams: Budget::new(self.calls.limit()),
-            period: Mutex::default(),
-            calls: AtomicU64::new(0),
-            refusals: Arc::default(),
+            own_request_memory: Budget::new(self.request_memory.max_per_holder()),
+            own_streams: Budget::new(self.calls.limit()),
+            period_token: Mutex::default(),
+            calls_in_period: AtomicU64::new(0),
+            refusal_token: Arc::default(),
             flooded: Notify::new(),
         })
     }
@@ -143,33 +162,35 @@ impl ConnectionBudgets {
 impl ConnectionUsage {
     /// Opens a call, and reserves a slot for it if one is available. See [`OpenCall::has_slot`].
     pub fn open(self: &Arc<Self>, method: Method) -> Arc<OpenCall> {
-        self.calls.fetch_add(1, Relaxed);
-        if Arc::strong_count(&self.refusals) > MAX_UNSENT_REFUSALS {
+        self.calls_in_period.fetch_add(1, Relaxed);
+        if Arc::strong_count(&self.refusal_token) > MAX_UNSENT_REFUSALS {
             self.flooded.notify_one();
         }
-        let slot = if method.is_long_lived() {
-            let of_connection = self.streams.take((), 1);
-            of_connection.and_then(|of_connection| {
-                Some((
-                    self.budgets.streams.take(self.from, 1)?,
-                    Some(of_connection),
-                ))
-            })
-        } else {
-            self.budgets
-                .calls
-                .take(self.from, 1)
-                .map(|call| (call, None))
-        };
-        let slot = slot.ok_or_else(|| Arc::clone(&self.refusals));
+        let slot = self.take_slot(method).unwrap_or_else(|| Slot::Refused {
+            _token: Arc::clone(&self.refusal_token),
+        });
         Arc::new(OpenCall {
             usage: Arc::clone(self),
             slot,
-            request: Mutex::default(),
-            bytes: AtomicUsize::new(0),
+            request_memory: Mutex::default(),
+            peak_request_bytes: AtomicUsize::new(0),
             decoding: Mutex::default(),
             outcome: Mutex::new(Outcome::Failed),
             group: OnceLock::new(),
+        })
+    }
+
+    /// Reserves a slot for a call, or returns `None` if none is free.
+    fn take_slot(&self, method: Method) -> Option<Slot> {
+        if !method.is_long_lived() {
+            return Some(Slot::Call {
+                _of_address: self.budgets.calls.take(self.from, 1)?,
+            });
+        }
+        let of_connection = self.own_streams.take((), 1)?;
+        Some(Slot::Stream {
+            _of_address: self.budgets.streams.take(self.from, 1)?,
+            _of_connection: of_connection,
         })
     }
 
@@ -185,6 +206,7 @@ impl ConnectionUsage {
         async move {
             // The tokens of past periods, from the oldest one that still has an unread response.
             let (mut past_periods, mut idle_periods) = (VecDeque::<Weak<()>>::new(), 0);
+            // Each timeout ends a period. A notification of a flood ends the loop.
             while tokio::time::timeout(period, self.flooded.notified())
                 .await
                 .is_err()
@@ -197,16 +219,19 @@ impl ConnectionUsage {
                 }
                 let is_slow =
                     written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
-                // A slow reader is closed if a response from an earlier period is unread. A fast reader gets `MAX_PERIODS` periods.
-                if past_periods.len() >= if is_slow { 1 } else { MAX_PERIODS } {
+                // `past_periods` now has one token for each whole period that the oldest unread response has waited.
+                let max_unread_periods = if is_slow { 1 } else { MAX_UNREAD_PERIODS };
+                if past_periods.len() >= max_unread_periods {
                     return CloseReason::Unread;
                 }
-                // This starts a new period: `take` puts a fresh token in place of the old one.
-                past_periods.push_back(Arc::downgrade(&std::mem::take(&mut *self.period.lock())));
-                let is_used =
-                    self.calls.swap(0, Relaxed) > 0 || Arc::strong_count(&self) > idle_references;
+                // The next period gets a fresh token. The old one stays alive only while a response holds it.
+                past_periods.push_back(Arc::downgrade(&std::mem::take(
+                    &mut *self.period_token.lock(),
+                )));
+                let is_used = self.calls_in_period.swap(0, Relaxed) > 0
+                    || Arc::strong_count(&self) > idle_references;
                 idle_periods = if is_used { 0 } else { idle_periods + 1 };
-                if idle_periods == MAX_PERIODS {
+                if idle_periods == MAX_IDLE_PERIODS {
                     return CloseReason::Idle;
                 }
             }
@@ -218,7 +243,7 @@ impl ConnectionUsage {
 impl OpenCall {
     /// Returns whether the call got a slot. A call without a slot must be refused.
     pub fn has_slot(&self) -> bool {
-        self.slot.is_ok()
+        !matches!(self.slot, Slot::Refused { .. })
     }
 
     /// Returns the size of the largest message that a service accepts.
@@ -236,14 +261,14 @@ impl OpenCall {
         let ConnectionUsage {
             from,
             budgets,
-            request_memory,
+            own_request_memory,
             ..
         } = &*self.usage;
-        self.bytes.fetch_max(bytes, Relaxed);
-        let mut request = self.request.lock();
-        let (of_connection, of_address) = request.get_or_insert_with(|| {
+        self.peak_request_bytes.fetch_max(bytes, Relaxed);
+        let mut reservations = self.request_memory.lock();
+        let (of_connection, of_address) = reservations.get_or_insert_with(|| {
             (
-                request_memory.empty_reservation(()),
+                own_request_memory.empty_reservation(()),
                 budgets.request_memory.empty_reservation(*from),
             )
         });
@@ -254,9 +279,10 @@ impl OpenCall {
     ///
     /// The time is charged to the connection, and refunded later if the call is charged to a group.
     pub fn on_decoding(&self, time: Duration, bytes: usize) {
-        self.balance().on_work(time);
-        let mut sum = self.decoding.lock();
-        *sum = (sum.0 + time, sum.1 + bytes);
+        self.balance().charge_decoding(time);
+        let mut decoding = self.decoding.lock();
+        decoding.time += time;
+        decoding.bytes += bytes;
     }
 
     /// Sets the outcome that is applied to the connection's balance when the call ends.
@@ -277,7 +303,7 @@ impl OpenCall {
 
     /// Returns a clone of the current period's token, for a response that now waits for the client.
     fn period_token(&self) -> Arc<()> {
-        Arc::clone(&self.usage.period.lock())
+        Arc::clone(&self.usage.period_token.lock())
     }
 
     /// Wraps a response so that the call stays open until the response is sent.
@@ -292,6 +318,7 @@ impl OpenCall {
             response.headers_mut().insert(header::SERVER, header_value);
             return response;
         }
+        // The response's memory reservation moves into its body. Its progress handle goes into the extensions, for `progress::track`.
         let reservation = response.extensions_mut().remove();
         if let Some(progress) = reservation.as_ref().and_then(ResponseReservation::progress) {
             response.extensions_mut().insert(progress);
@@ -309,11 +336,12 @@ impl OpenCall {
 
 impl Drop for OpenCall {
     fn drop(&mut self) {
-        let (bytes, outcome) = (*self.bytes.get_mut(), *self.outcome.get_mut());
+        let (bytes, outcome) = (*self.peak_request_bytes.get_mut(), *self.outcome.get_mut());
         self.balance().on_call(bytes, outcome);
-        // `Paid` means that the call was charged to a group, so the connection gets its decoding time refunded.
-        if let (Outcome::Paid, (time, decoded @ 1..)) = (outcome, *self.decoding.get_mut()) {
-            self.balance().on_paid_work(time, decoded);
+        let decoding = *self.decoding.get_mut();
+        if outcome == Outcome::Paid && decoding.bytes > 0 {
+            self.balance()
+                .refund_decoding(decoding.time, decoding.bytes);
         }
     }
 }

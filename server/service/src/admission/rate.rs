@@ -24,7 +24,7 @@ const RECHECK_SECONDS: f64 = 0.1;
 const BATCH_SECONDS: f64 = 0.01;
 /// One request, however large, blocks its group for at most this many seconds.
 const MAX_DEBT_SECONDS: f64 = 5.0;
-/// A group counts as throttled for this long after a request has waited. The group's `RateLimit` is discarded after ten such
+/// A lane counts as throttled for this long after one of its requests has waited. A `RateLimit` may be discarded after ten such
 /// windows without any work.
 const THROTTLED_WINDOW: Duration = Duration::from_secs(2);
 
@@ -51,7 +51,7 @@ pub enum Lane {
     Background,
 }
 
-/// The lanes of a client's address.
+/// The lanes of a client's address. An address's `RateLimit` uses these instead of `Lane` to index its token buckets.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum AddressLane {
     /// Frames, and calls that are not charged to a group.
@@ -77,6 +77,13 @@ pub struct RateLimit {
     usage: Mutex<Usage>,
 }
 
+/// The recent activity of a group or an address, over all its lanes.
+pub(super) struct Activity {
+    pub units_per_second: f64,
+    /// Whether a request has had to wait recently.
+    pub is_throttled: bool,
+}
+
 #[derive(Debug)]
 struct Usage {
     /// The time up to which `used` and `load` are computed.
@@ -86,20 +93,20 @@ struct Usage {
     /// Units per second, averaged over about the last second.
     load: f64,
     /// The time at which each lane last had to wait.
-    throttled: [Option<Instant>; LANES],
+    last_waited_at: [Option<Instant>; LANES],
 }
 
 impl Usage {
     /// Returns the load, decayed exponentially up to `now`.
-    fn load(&self, now: Instant) -> f64 {
+    fn decayed_load(&self, now: Instant) -> f64 {
         self.load * (-(now - self.updated_at).as_secs_f64()).exp()
     }
 
     fn is_throttled(&self, now: Instant) -> bool {
-        self.throttled
+        self.last_waited_at
             .into_iter()
             .flatten()
-            .any(|throttled_at| now - throttled_at < THROTTLED_WINDOW)
+            .any(|waited_at| now - waited_at < THROTTLED_WINDOW)
     }
 
     /// Refills the buckets at `rate` for the time since the last update. Without a rate, all debts are cleared.
@@ -111,7 +118,7 @@ impl Usage {
                 (used.min(rate * (1.0 + MAX_DEBT_SECONDS)) - rate * seconds).max(0.0)
             });
         }
-        (self.load, self.updated_at) = (self.load(now), now);
+        (self.load, self.updated_at) = (self.decayed_load(now), now);
     }
 }
 
@@ -121,7 +128,7 @@ impl RateLimit {
             updated_at: Instant::now(),
             used: [0.0; LANES],
             load: 0.0,
-            throttled: [None; LANES],
+            last_waited_at: [None; LANES],
         };
         Self {
             fairness,
@@ -136,8 +143,8 @@ impl RateLimit {
         self.quota.store(units, Relaxed);
     }
 
-    /// Refills the buckets for the elapsed time, and returns the effective rate.
-    fn refill(&self, usage: &mut Usage) -> Option<f64> {
+    /// Refills the buckets for the elapsed time. Returns the effective rate, or `None` if no limit applies.
+    fn refill_and_get_rate(&self, usage: &mut Usage) -> Option<f64> {
         let quota = Some(self.quota.load(Relaxed)).filter(|quota| *quota > 0);
         let rate = quota
             .into_iter()
@@ -156,7 +163,7 @@ impl RateLimit {
     /// Returns the seconds until a lane is out of debt, or `None` if it has no debt. A lane in debt is recorded as throttled.
     fn seconds_in_debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
-        let rate = self.refill(&mut usage)?;
+        let rate = self.refill_and_get_rate(&mut usage)?;
         // The burst is one second of the rate. While a ceiling applies, the burst is capped at the guaranteed rate (the lowest
         // possible ceiling), so that a rising ceiling does not release a flood of requests.
         let burst = if self.fairness.ceiling().is_some() {
@@ -167,22 +174,25 @@ impl RateLimit {
             rate
         };
         let seconds = Some((usage.used[lane] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
-        usage.throttled[lane] = Some(usage.updated_at);
+        usage.last_waited_at[lane] = Some(usage.updated_at);
         // A group that has to wait wants at least its full rate, even if its measured load is lower.
         self.fairness.on_load(usage.load.max(rate));
         Some(seconds)
     }
 
-    /// Waits until a lane is out of debt. If any request has recently had to wait in this lane, returns the guard of the lane's
-    /// queue. The next request waits until that guard is dropped, so the caller can charge its cost first.
+    /// Waits until a lane is out of debt.
+    ///
+    /// Returns the guard of the lane's queue if the lane is *throttled*, which means that one of its requests has recently had to
+    /// wait. The next request waits until that guard is dropped, so the caller can charge its cost first.
     pub async fn wait(&self, lane: Lane) -> Option<OwnedMutexGuard<()>> {
         self.wait_by_index(lane as usize).await
     }
 
     /// Like [`Self::wait`], with the index of a [`Lane`] or an [`AddressLane`].
     pub(super) async fn wait_by_index(&self, lane: usize) -> Option<OwnedMutexGuard<()>> {
-        // Without a rate, the request skips the queue.
-        self.is_limited().then_some(())?;
+        if !self.is_limited() {
+            return None;
+        }
         let queue_guard = Arc::clone(&self.queues[lane]).lock_owned().await;
         while let Some(seconds) = self.seconds_in_debt(lane) {
             tokio::time::sleep(Duration::from_secs_f64(
@@ -190,13 +200,14 @@ impl RateLimit {
             ))
             .await;
         }
-        let throttled = self.usage.lock().throttled[lane];
-        throttled
-            .is_some_and(|throttled_at| throttled_at.elapsed() < THROTTLED_WINDOW)
-            .then(|| {
-                self.fairness.throttled.inc();
-                queue_guard
-            })
+        let last_waited_at = self.usage.lock().last_waited_at[lane];
+        let is_throttled =
+            last_waited_at.is_some_and(|waited_at| waited_at.elapsed() < THROTTLED_WINDOW);
+        if !is_throttled {
+            return None;
+        }
+        self.fairness.throttled.inc();
+        Some(queue_guard)
     }
 
     /// Waits without a timeout until a lane is out of debt, and then charges `cost`.
@@ -224,16 +235,18 @@ impl RateLimit {
 
     fn charge_by_index(&self, lane: usize, Cost(units): Cost) {
         let mut usage = self.usage.lock();
-        self.refill(&mut usage);
+        self.refill_and_get_rate(&mut usage);
         usage.used[lane] += units;
         usage.load += units;
         self.fairness.on_load(usage.load);
     }
 
-    /// Returns the load in units per second, and whether requests were throttled recently.
-    pub(super) fn load(&self, now: Instant) -> (f64, bool) {
+    pub(super) fn activity(&self, now: Instant) -> Activity {
         let usage = self.usage.lock();
-        (usage.load(now), usage.is_throttled(now))
+        Activity {
+            units_per_second: usage.decayed_load(now),
+            is_throttled: usage.is_throttled(now),
+        }
     }
 
     /// Returns whether the rate limit has been unused for so long that it may be discarded.

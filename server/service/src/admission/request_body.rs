@@ -4,8 +4,8 @@
 //! A message is buffered completely before a service sees it. Without a bound, a client could open thousands of calls, and send all
 //! but one byte of a 4 MiB message on each. The node would run out of memory, and all its groups would fail.
 //!
-//! The message of a call with a single request reaches the service only when the client has ended its stream.
-//! A decoded message can be fifty times as large as its encoding, so it must not stay in memory while the node waits for the client.
+//! A call with a single request gets its complete message only when the client has ended its stream. Otherwise the service would
+//! decode the message, and keep it in memory while it waits for that end. A decoded message can be fifty times as large as its encoding.
 //!
 //! This module also updates the connection's *balance*, the credit that limits its rate of frames (see [`super::address`]).
 
@@ -35,7 +35,7 @@ use crate::methods::{Kind, Method, PREFIX_BYTES, Shape};
 /// How long one message may take from its first byte to its last.
 pub(crate) const MESSAGE_TIME: Duration = Duration::from_secs(60);
 /// The memory overhead of a header, in addition to its name and value.
-const HEADER_BYTES: usize = 128;
+const HEADER_OVERHEAD_BYTES: usize = 128;
 
 /// Returns the error for a message that exceeds its call's size limit, with the code that etcd uses.
 fn too_large(call: &OpenCall) -> Status {
@@ -73,10 +73,10 @@ pub(crate) struct RequestBody {
     /// The last frame of a call's single message, held back until the client ends its stream.
     withheld_frame: Option<Frame<Bytes>>,
     framing: Framing,
-    /// The memory of the request's headers, or zero if they are too small to be counted.
-    head_bytes: usize,
-    /// Bytes that were read ahead, and that the service has not taken.
-    unread_bytes: usize,
+    /// The bytes of memory that the request's headers and path use, or zero if they are too small to be counted.
+    header_memory: usize,
+    /// Bytes that wait in the stream's `ReadAhead` buffer until the service takes them.
+    read_ahead_bytes: usize,
     call: Arc<OpenCall>,
     /// The time by which the unfinished message must be complete.
     deadline: Option<Pin<Box<Sleep>>>,
@@ -88,9 +88,9 @@ struct Framing {
     /// The gRPC prefix of the unfinished message: a compression flag and the length.
     prefix: [u8; PREFIX_BYTES],
     /// Bytes of the unfinished message, its prefix included.
-    received: usize,
+    received_bytes: usize,
     /// The largest number of bytes received for one message. The decoder keeps a buffer of that size until the call ends.
-    largest: usize,
+    largest_bytes: usize,
 }
 
 impl Framing {
@@ -99,14 +99,14 @@ impl Framing {
         let mut completed_messages = 0;
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(self.missing_bytes().min(bytes.len()));
-            if self.received < PREFIX_BYTES {
-                self.prefix[self.received..][..part.len()].copy_from_slice(part);
+            if self.received_bytes < PREFIX_BYTES {
+                self.prefix[self.received_bytes..][..part.len()].copy_from_slice(part);
             }
             bytes = rest;
-            self.received += part.len();
-            self.largest = self.largest.max(self.received);
+            self.received_bytes += part.len();
+            self.largest_bytes = self.largest_bytes.max(self.received_bytes);
             if self.missing_bytes() == 0 {
-                (self.received, completed_messages) = (0, completed_messages + 1);
+                (self.received_bytes, completed_messages) = (0, completed_messages + 1);
             }
         }
         completed_messages
@@ -115,9 +115,9 @@ impl Framing {
     /// Returns the bytes missing from the prefix or, once the prefix is complete, from the message.
     fn missing_bytes(&self) -> usize {
         let [_, length @ ..] = self.prefix;
-        match self.received.checked_sub(PREFIX_BYTES) {
+        match self.received_bytes.checked_sub(PREFIX_BYTES) {
             Some(payload_received) => u32::from_be_bytes(length) as usize - payload_received,
-            None => PREFIX_BYTES - self.received,
+            None => PREFIX_BYTES - self.received_bytes,
         }
     }
 }
@@ -130,10 +130,11 @@ impl RequestBody {
         call: Arc<OpenCall>,
     ) -> Result<Request<Self>, Status> {
         let headers = request.headers().iter();
-        let headers = headers.map(|(name, value)| HEADER_BYTES + name.as_str().len() + value.len());
+        let headers =
+            headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
-        let head_bytes = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
-        if !call.has_slot() || !call.try_reserve_if_large(head_bytes) {
+        let header_memory = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
+        if !call.has_slot() || !call.try_reserve_if_large(header_memory) {
             return Err(BackendError::Busy.into());
         }
         Ok(request.map(|body| Self {
@@ -141,12 +142,12 @@ impl RequestBody {
             method,
             withheld_frame: None,
             framing: Framing::default(),
-            head_bytes: if head_bytes > SMALL_BYTES {
-                head_bytes
+            header_memory: if header_memory > SMALL_BYTES {
+                header_memory
             } else {
                 0
             },
-            unread_bytes: 0,
+            read_ahead_bytes: 0,
             call,
             deadline: None,
         }))
@@ -170,10 +171,10 @@ impl RequestBody {
     }
 
     /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `completed_messages` messages.
-    fn record_messages(&self, bytes: usize, completed_messages: usize) {
+    fn update_balance(&self, bytes: usize, completed_messages: usize) {
         // Each message of a gRPC reflection stream is charged as a call of its own.
         if self.method.kind == Kind::Reflection {
-            let bytes = self.framing.largest;
+            let bytes = self.framing.largest_bytes;
             (0..completed_messages)
                 .for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
         } else if let Some(balance) = self.call.balance_if_served() {
@@ -184,7 +185,7 @@ impl RequestBody {
     /// Returns `Ready` with an error when the client has taken too long to send a message.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
         // A stream may be idle between two messages.
-        if self.method.has_request_stream() && self.framing.received == 0 {
+        if self.method.has_request_stream() && self.framing.received_bytes == 0 {
             return Poll::Pending;
         }
         let deadline = self
@@ -211,6 +212,7 @@ impl Body for RequestBody {
             let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) else {
                 continue;
             };
+            // A withheld frame has completed the call's only message, so this data belongs to a second message.
             if self.withheld_frame.is_some() {
                 let too_many_messages =
                     Status::invalid_argument("multiraft: this call takes one message");
@@ -222,16 +224,18 @@ impl Body for RequestBody {
             let completed_messages = self.framing.feed(data);
             // The length that the unfinished message's prefix announces, or zero while that prefix is incomplete.
             let announced_bytes =
-                self.framing.received + self.framing.missing_bytes() - PREFIX_BYTES;
+                self.framing.received_bytes + self.framing.missing_bytes() - PREFIX_BYTES;
             if self.method.is_etcd_api() && announced_bytes > self.call.message_bytes() {
                 // Tonic's decoder would return `OUT_OF_RANGE`, which etcd uses for a compacted revision.
                 return Poll::Ready(Some(Err(too_large(&self.call))));
             }
             if self.method.has_request_stream() {
-                self.record_messages(data.len(), completed_messages);
+                self.update_balance(data.len(), completed_messages);
             }
-            let bytes = self.head_bytes + self.framing.largest.max(data.len()) + self.unread_bytes;
-            if !self.call.try_reserve_if_large(bytes) {
+            let memory_bytes = self.header_memory
+                + self.framing.largest_bytes.max(data.len())
+                + self.read_ahead_bytes;
+            if !self.call.try_reserve_if_large(memory_bytes) {
                 return Poll::Ready(Some(Err(BackendError::Busy.into())));
             }
             if completed_messages > 0 {
@@ -266,7 +270,11 @@ mod tests {
             let ends: usize = bytes.chunks(size).map(|part| framing.feed(part)).sum();
             assert_eq!(ends, 2);
             assert_eq!(
-                (framing.largest, framing.received, framing.missing_bytes()),
+                (
+                    framing.largest_bytes,
+                    framing.received_bytes,
+                    framing.missing_bytes()
+                ),
                 (9, 7, 7)
             );
         }

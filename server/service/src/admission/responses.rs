@@ -5,8 +5,9 @@
 //!
 //! - All responses start in the *main budget*. One group may reserve at most three quarters of it, which is the group's *share*.
 //!   When the budget is used up, a read waits in a queue that serves the groups in turn.
-//! - A read that exceeds a whole share moves to the *budget for large reads*, which grows with the node's memory. Smaller
-//!   responses never use that budget, so their memory stays small on any machine.
+//! - A *large read* is one that exceeds a whole share. It moves to the *budget for large reads*, which grows
+//!   with the node's memory. Smaller responses never use that budget, so their memory stays small on any machine.
+//! - The response to a write uses a *fallback budget* if the main budget is used up, because a client cannot request it again.
 //!
 //! A node may have too little memory to fill both budgets at once. A large read then also keeps a fixed amount reserved in the
 //! main budget, which is called its *deposit*.
@@ -31,9 +32,10 @@ use crate::error::BackendError;
 const UNIT_BYTES: usize = 4 << 10;
 /// The amount that a group may always reserve, whatever other groups have reserved.
 const FLOOR_BYTES: usize = 64 << 10;
-/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value, so it also
-/// separates single-key reads from large ranges.
-const WRITE_BYTES: usize = 2 << 20;
+/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value.
+const WRITE_RESPONSE_BYTES: usize = 2 << 20;
+/// A response above this size is assumed to come from many keys, and is called a *range response*.
+const MAX_SINGLE_KEY_BYTES: usize = WRITE_RESPONSE_BYTES;
 /// How long the read at the head of the queue may block the others before it moves to the back.
 const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
 /// The interval at which a waiting read tries to reserve its memory again.
@@ -44,17 +46,17 @@ const POLL_PERIOD: Duration = Duration::from_millis(5);
 pub struct ResponseBudget {
     /// The main budget, which all responses use first.
     main_budget: Arc<Budget<GroupId>>,
-    /// The budget for responses to writes when `main_budget` is exhausted. A client cannot request such a response again.
+    /// The budget for responses to writes when `main_budget` is exhausted.
     write_fallback: Arc<Budget<GroupId>>,
     /// The budget for reads that exceed a group's share of `main_budget`.
-    large: Arc<Budget<GroupId>>,
-    /// The bytes of `main_budget` that a read in `large` reserves in addition.
+    large_budget: Arc<Budget<GroupId>>,
+    /// The bytes of `main_budget` that a read in `large_budget` reserves in addition.
     deposit_bytes: Arc<AtomicUsize>,
     /// The queues of waiting reads. A read first passes its group's queue, and then the node's queue, whose key is `None`. The
     /// node's queue thus has at most one read of each group.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
-    /// The time at which each group's clients last read part of a large response.
-    times: ProgressTimes,
+    /// The time at which each group's clients last read a piece of a response. See `progress`.
+    progress_times: ProgressTimes,
 }
 
 /// The memory reservation of a response. It travels in the response's extensions, and then with its bytes until they are sent.
@@ -71,7 +73,8 @@ struct ReservedMemory {
 }
 
 impl ResponseReservation {
-    /// Returns the handle with which [`super::progress::track`] records that the client is reading. A small response has none.
+    /// Returns the handle with which [`super::progress::track`] records that the client is reading. A response that is sent
+    /// in one piece has none.
     pub(super) fn progress(&self) -> Option<Progress> {
         let ReservedMemory {
             reservation,
@@ -84,21 +87,24 @@ impl ResponseReservation {
 
 /// The growing memory reservation of a response that is still being read from the store.
 pub struct PartialResponse {
+    /// The reservation in the response's *current budget*. That is the main budget, until `move_to_large` replaces it.
     reservation: Reservation<GroupId>,
     progress: Progress,
     /// The size of the response so far.
     bytes: usize,
-    /// The limit of `reservation`.
-    max_bytes: usize,
-    /// The reservation in the budget for large reads, if the response may exceed `max_bytes`.
-    large: Option<LargeReservation>,
+    /// The largest size that the current budget allows.
+    current_max_bytes: usize,
+    /// The terms of a move to the budget for large reads. `None` if the response may not move, or has already moved.
+    possible_move: Option<MoveToLarge>,
     /// The reservation in the main budget, after the response has moved to the budget for large reads.
     deposit: Option<Reservation<GroupId>>,
 }
 
-struct LargeReservation {
-    /// This reservation stays empty until the response moves to the budget for large reads.
+/// What a response needs to move to the budget for large reads.
+struct MoveToLarge {
+    /// The reservation in that budget, which stays empty until the move.
     reservation: Reservation<GroupId>,
+    /// The largest size that the response may reach after the move.
     max_bytes: usize,
     deposit_bytes: usize,
 }
@@ -107,12 +113,12 @@ impl ResponseBudget {
     /// Creates a budget of `bytes` for all groups together.
     pub fn new(bytes: usize) -> Self {
         Self {
-            large: Budget::new(0),
+            large_budget: Budget::new(0),
             deposit_bytes: Arc::default(),
             main_budget: Budget::with_floor(bytes, FLOOR_BYTES),
-            write_fallback: Budget::with_floor(bytes / 4, WRITE_BYTES),
+            write_fallback: Budget::with_floor(bytes / 4, WRITE_RESPONSE_BYTES),
             queues: Arc::new(ConcurrencyLimit::new(1)),
-            times: Arc::default(),
+            progress_times: Arc::default(),
         }
     }
 
@@ -126,11 +132,11 @@ impl ResponseBudget {
     pub(super) fn resize_large(&self, bytes: usize, deposit_bytes: usize) {
         self.deposit_bytes.store(deposit_bytes, Ordering::Relaxed);
         // One group may reserve only three quarters of a budget, so the budget must be a third larger than the read.
-        self.large.resize(bytes + bytes / 3);
+        self.large_budget.resize(bytes + bytes / 3);
     }
 
     fn progress(&self, group: GroupId) -> Progress {
-        let times = Arc::clone(&self.times);
+        let times = Arc::clone(&self.progress_times);
         Progress { group, times }
     }
 
@@ -140,18 +146,18 @@ impl ResponseBudget {
             reservation: self.main_budget.empty_reservation(group),
             progress: self.progress(group),
             bytes: 0,
-            max_bytes: self.main_budget.max_per_holder(),
-            large: None,
+            current_max_bytes: self.main_budget.max_per_holder(),
+            possible_move: None,
             deposit: None,
         }
     }
 
     /// Like [`Self::begin`], but the response may grow beyond a group's share by moving to the budget for large reads.
     pub(crate) fn begin_read(&self, group: GroupId) -> PartialResponse {
-        let max_bytes = self.large.max_per_holder();
+        let max_bytes = self.large_budget.max_per_holder();
         PartialResponse {
-            large: (max_bytes > self.most()).then(|| LargeReservation {
-                reservation: self.large.empty_reservation(group),
+            possible_move: (max_bytes > self.most()).then(|| MoveToLarge {
+                reservation: self.large_budget.empty_reservation(group),
                 max_bytes,
                 deposit_bytes: self.deposit_bytes.load(Ordering::Relaxed),
             }),
@@ -168,19 +174,20 @@ impl ResponseBudget {
     ) -> Result<PartialResponse, Status> {
         let (mut reserved_bytes, mut last_change_at) =
             (self.main_budget.reserved_by(group), Instant::now());
-        // A small response skips the queues, so that a single-key read never waits behind a large range.
-        let queue =
-            |group| OptionFuture::from((bytes > WRITE_BYTES).then(|| self.queues.take(group)));
+        // Only a range response enters the queues, so that a single-key read never waits behind one.
+        let queue = |group| {
+            OptionFuture::from((bytes > MAX_SINGLE_KEY_BYTES).then(|| self.queues.take(group)))
+        };
         let _group_queue_permit = queue(Some(group)).await;
         loop {
             let _node_queue_permit = queue(None).await;
             let mut partial = self.begin_read(group); // the budget may have shrunk since the last attempt
             let slice_start = Instant::now();
             while slice_start.elapsed() < QUEUE_TIME_SLICE {
-                if partial.reserve(bytes.min(partial.limit())) {
-                    if bytes > WRITE_BYTES {
-                        // The check below treats an unchanged reserved amount as a stuck client. The amount also stays the same if
-                        // one response replaces another of equal size, so the progress is recorded explicitly.
+                if partial.reserve(bytes.min(partial.overall_max_bytes())) {
+                    if bytes > MAX_SINGLE_KEY_BYTES {
+                        // Other waiting reads of this group take an unchanged reserved amount as a sign of a stuck client (see below).
+                        // That amount also stays the same if this response replaces one of equal size, so progress is recorded here.
                         partial.progress.record();
                     }
                     return Ok(partial);
@@ -228,12 +235,12 @@ impl ResponseBudget {
     /// client cannot request that response again.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
         self.write_fallback
-            .can_take(group, WRITE_BYTES)
+            .can_take(group, WRITE_RESPONSE_BYTES)
             .then_some(())
             .ok_or(BackendError::Busy)
     }
 
-    /// Like [`Self::reply`], for a write that has taken effect. Uses the fallback budget for writes if the main budget is
+    /// Like [`Self::reply`], for a write that has taken effect. Uses the fallback budget if the main budget is
     /// exhausted, and returns `None` if that fails.
     pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
         let bytes = response.encoded_len();
@@ -251,7 +258,7 @@ impl ResponseBudget {
     /// Reserves memory ("room") for watch events. Returns `None` if the budget has too little left.
     ///
     /// The reservation is capped at a quarter of a group's share, because a client cannot split oversized events into pages. A
-    /// large reservation must leave a sixty-fourth of the share free, so that stuck watchers do not starve the others.
+    /// reservation of 32 KiB or more must leave a sixty-fourth of the share free, so that stuck watchers do not starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
         if bytes >= FLOOR_BYTES / 2 && !self.main_budget.can_take(group, bytes + self.most() / 64) {
@@ -271,25 +278,25 @@ impl PartialResponse {
     /// Adds `bytes` to the response's size. Returns false if the budget cannot hold the new size.
     pub fn add(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
-        self.bytes <= self.limit() && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
+        self.bytes <= self.overall_max_bytes() && self.reserve(self.bytes / UNIT_BYTES * UNIT_BYTES)
     }
 
     /// Returns the largest size that this response may reach in any budget.
-    fn limit(&self) -> usize {
-        self.large
+    fn overall_max_bytes(&self) -> usize {
+        self.possible_move
             .as_ref()
-            .map_or(self.max_bytes, |large| large.max_bytes)
+            .map_or(self.current_max_bytes, |large| large.max_bytes)
     }
 
-    /// Grows the reservation to `bytes`, and returns whether the budget allowed it. A large response must leave part of its group's
+    /// Grows the reservation to `bytes`, and returns whether the budget allowed it. A range response must leave part of its group's
     /// share free for single-key reads.
     fn reserve(&mut self, bytes: usize) -> bool {
-        if bytes > self.max_bytes && !self.move_to_large(bytes) {
+        if bytes > self.current_max_bytes && !self.move_to_large(bytes) {
             return false;
         }
         // The headroom is at most a sixty-fourth of the share.
-        let headroom = if bytes > WRITE_BYTES {
-            (self.max_bytes - bytes).min(self.max_bytes / 64)
+        let headroom = if bytes > MAX_SINGLE_KEY_BYTES {
+            (self.current_max_bytes - bytes).min(self.current_max_bytes / 64)
         } else {
             0
         };
@@ -299,7 +306,7 @@ impl PartialResponse {
     /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither. Returns whether
     /// the response has moved.
     fn move_to_large(&mut self, bytes: usize) -> bool {
-        let fits = |large: &mut LargeReservation| {
+        let fits = |large: &mut MoveToLarge| {
             let has_both =
                 large.reservation.grow_to(bytes) && self.reservation.grow_to(large.deposit_bytes);
             if !has_both {
@@ -307,12 +314,12 @@ impl PartialResponse {
             }
             has_both
         };
-        let Some(large) = self.large.take_if(fits) else {
+        let Some(large) = self.possible_move.take_if(fits) else {
             return false;
         };
         self.reservation.shrink_to(large.deposit_bytes);
         self.deposit = Some(std::mem::replace(&mut self.reservation, large.reservation));
-        self.max_bytes = large.max_bytes;
+        self.current_max_bytes = large.max_bytes;
         true
     }
 
@@ -321,7 +328,7 @@ impl PartialResponse {
         // The final size is not known yet, so the retry reserves a margin.
         let wanted = self.bytes + self.bytes / 8 + self.reservation.amount();
         // The margin is capped by the smallest limit that the response still fits, so the margin alone never makes a read large.
-        let max_bytes = [self.max_bytes, self.limit()]
+        let max_bytes = [self.current_max_bytes, self.overall_max_bytes()]
             .into_iter()
             .find(|max_bytes| self.bytes <= *max_bytes)?;
         Some(wanted.min(max_bytes))
@@ -329,13 +336,13 @@ impl PartialResponse {
 
     /// Returns the error that explains why [`Self::add`] has failed.
     pub fn refusal(&self) -> Status {
-        if self.bytes <= self.limit() {
+        if self.bytes <= self.overall_max_bytes() {
             return BackendError::Busy.into();
         }
         Status::resource_exhausted(format!(
             "multiraft: the answer would have more than {}: read it in pages with a lower limit, or set the node's --answer-memory to \
              four thirds of its size",
-            ByteSize(self.limit() as u64)
+            ByteSize(self.overall_max_bytes() as u64)
         ))
     }
 

@@ -22,7 +22,7 @@ use tokio::sync::OwnedMutexGuard;
 use super::budget::{Budget, Reservation};
 use super::cost::Cost;
 use super::fairness::Fairness;
-use super::rate::{Lane, RateLimit};
+use super::rate::{Activity, Lane, RateLimit};
 use super::tenant::Tenant;
 use crate::config::ClientLimits;
 use crate::error::BackendError;
@@ -34,8 +34,11 @@ const MAX_WAIT: Duration = Duration::from_secs(30);
 const CLEANUP_PERIOD: Duration = Duration::from_secs(2);
 /// The interval at which the fairness ceiling is adjusted.
 const DECISION_PERIOD: Duration = Duration::from_millis(100);
-/// Fairness throttling needs at least this many smaller active groups. A group that has the node to itself may saturate it.
-const PROTECTED_GROUPS: usize = 3;
+/// The busiest groups are throttled only if at least this many smaller groups are active. A group that has the node to itself may
+/// saturate it.
+const MIN_PROTECTED_GROUPS: usize = 3;
+/// A group is active from this load, in units per second.
+const MIN_ACTIVE_LOAD: f64 = 0.1;
 /// The minimum interval between two warnings about throttled addresses.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
 /// Requests below this size are not counted against their group's memory. Responses below it are not charged to the rate limit.
@@ -183,13 +186,19 @@ impl Tenants {
     /// Returns up to `limit` groups, the busiest first, each with its load in units per second and whether it is throttled.
     pub fn busiest(&self, limit: usize) -> Vec<(GroupId, f64, bool)> {
         let now = Instant::now();
-        let load = |tenant: &Arc<Tenant>| {
-            let (units, is_throttled) = tenant.bucket.load(now);
-            // A group below 0.1 units per second counts as idle.
-            (units >= 0.1 || is_throttled).then_some((tenant.group, units, is_throttled))
+        let report = |tenant: &Arc<Tenant>| {
+            let Activity {
+                units_per_second,
+                is_throttled,
+            } = tenant.bucket.activity(now);
+            (units_per_second >= MIN_ACTIVE_LOAD || is_throttled).then_some((
+                tenant.group,
+                units_per_second,
+                is_throttled,
+            ))
         };
-        let mut all: Vec<_> = self.groups.read().values().filter_map(load).collect();
-        all.sort_unstable_by(|a, b| b.1.total_cmp(&a.1));
+        let mut all: Vec<_> = self.groups.read().values().filter_map(report).collect();
+        all.sort_unstable_by(|(_, load, _), (_, other_load, _)| other_load.total_cmp(load));
         all.truncate(limit);
         all
     }
@@ -199,14 +208,16 @@ impl Tenants {
     pub(crate) async fn share_fairly(&self, mut is_saturated: impl FnMut() -> bool) {
         loop {
             tokio::time::sleep(DECISION_PERIOD).await;
-            self.fairness.adjust_ceiling(|peak| {
+            self.fairness.adjust_ceiling(|peak_load| {
                 // A group is protected if it is active, and has less than a quarter of the largest load.
-                let (now, protected_loads) = (Instant::now(), 0.1..f64::from(peak) / 4.0);
+                let (now, protected_loads) =
+                    (Instant::now(), MIN_ACTIVE_LOAD..f64::from(peak_load) / 4.0);
                 let groups = self.groups.read();
-                let mut protected = groups
-                    .values()
-                    .filter(|tenant| protected_loads.contains(&tenant.bucket.load(now).0));
-                protected.nth(PROTECTED_GROUPS - 1).is_some() && is_saturated()
+                let mut protected = groups.values().filter(|tenant| {
+                    protected_loads.contains(&tenant.bucket.activity(now).units_per_second)
+                });
+                let has_enough_protected = protected.nth(MIN_PROTECTED_GROUPS - 1).is_some();
+                has_enough_protected && is_saturated()
             });
         }
     }
@@ -226,8 +237,9 @@ impl Tenants {
                 .retain(|_, tenant| Arc::strong_count(tenant) > 1 || !tenant.bucket.is_idle(now));
             let mut addresses = self.addresses.lock();
             addresses.retain(|_, bucket| Arc::strong_count(bucket) > 1 || !bucket.is_idle(now));
-            // The second value of `load` tells whether the address was throttled recently.
-            let mut throttled = addresses.iter().filter(|(_, bucket)| bucket.load(now).1);
+            let mut throttled = addresses
+                .iter()
+                .filter(|(_, bucket)| bucket.activity(now).is_throttled);
             if last_warning_at.is_none_or(|at| now - at > WARNING_PERIOD)
                 && let Some((from, _)) = throttled.next()
             {
@@ -264,10 +276,10 @@ impl Permit<'_> {
         self.tenant.bucket.charge(self.lane, cost);
     }
 
-    /// Makes a scan (a read of many keys) wait for the rate limit again, because many scans may have been admitted before the
-    /// cost of the first scan was known.
+    /// Makes a scan (a read of many keys) wait for the rate limit a second time. Other requests do not wait here.
     ///
-    /// In a throttled group, the next scan waits until this one has ended.
+    /// A scan's cost is known only after it has run, so many scans can be admitted before the first one is charged. In a throttled
+    /// group, the next scan therefore waits here until this one has ended.
     pub async fn before_reading(&mut self) -> Result<(), BackendError> {
         if self.kind == Kind::Scan {
             self.queue_guard = self.wait().await?;

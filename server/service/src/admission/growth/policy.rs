@@ -1,17 +1,19 @@
 //! Decides which groups must stop growing, because their in-memory key indexes would exhaust the node's memory.
 //!
-//! A stopped group refuses requests that add data. A group is stopped when its index exceeds a multiple of the memory that is still
-//! free for all indexes. The largest group therefore stops first and leaves memory for the others. Groups of equal size stop
-//! together.
-//!
-//! The free memory is computed from the estimated index sizes, which fall after a compaction even if the allocator keeps the
-//! pages. The available memory that the kernel reports can only lower the result. That figure accounts for memory that no estimate
-//! covers.
-//!
 //! The node's periodic memory task (`tasks::memory`) calls `decide`. The functions here read no clock and do no I/O.
 //!
 //! An index is loaded into memory only while its group is in use. In a [`Footprint`], `resident_bytes` is the memory that the index
-//! uses now, and `loaded_bytes` is the memory that it uses when it is loaded.
+//! uses now, and `loaded_bytes` is the memory that it would use if it were loaded.
+//!
+//! Three amounts describe the node's memory:
+//! - The *limit* is the memory of the whole process.
+//! - The *capacity* is the part of the limit that all indexes together may use.
+//! - The *free memory* (`Memory::headroom_bytes`) is the capacity less the estimated sizes of the loaded indexes. Estimates are used
+//!   because they fall after a compaction even if the allocator keeps the pages. The kernel's figure of *available* memory can lower
+//!   the result, which accounts for memory that no estimate covers.
+//!
+//! A stopped group refuses requests that add data. A group is stopped when its index exceeds a multiple of the free memory. The
+//! largest group therefore stops first and leaves memory for the others. Groups of equal size stop together.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +23,7 @@ use multiraft_server_cluster::is_directory;
 
 use crate::config::memory::BASE_BYTES;
 
-/// Less free memory than this is a shortage on a machine of any size.
+/// Less available memory than this is a shortage on a machine of any size.
 const CRITICAL_BYTES: u64 = 64 << 20;
 
 /// Which requests that add data a group refuses.
@@ -61,7 +63,7 @@ pub(crate) struct Memory {
     pub limit_bytes: u64,
     /// The bytes that the kernel can still allocate to the process.
     pub available_bytes: u64,
-    /// The estimated size of all loaded indexes.
+    /// The estimated memory that all indexes use now: the sum of their `resident_bytes`.
     pub index_bytes: u64,
 }
 
@@ -96,9 +98,9 @@ impl Memory {
     /// Returns whether no further index may be loaded. A group whose index cannot be loaded serves no reads either, so both the
     /// estimate and the kernel must show a shortage.
     ///
-    /// One exception applies: the kernel's figure alone decides when the kernel is about to kill the node. The estimate can miss
-    /// that shortage, because the allocator keeps the pages of unloaded indexes. If other threads load those indexes again, into new
-    /// pages, the node uses twice the estimated memory.
+    /// The exception is a node that the kernel is about to kill, and whose indexes exceed their guaranteed memory. The estimate can
+    /// miss such a shortage: the allocator keeps the pages of an unloaded index, and another thread may load that index again into
+    /// new pages. The node then uses twice the estimated memory.
     pub fn is_exhausted(self) -> bool {
         let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
         (self.estimated_free_bytes() == 0 && self.measured_free_bytes() == 0)
@@ -108,9 +110,12 @@ impl Memory {
 
 /// Returns the index size up to which a group is never stopped, even without free memory.
 ///
-/// An eighth of the capacity is a pool for this exemption, and each loaded group gets an equal part of it. While the kernel has
-/// memory, groups that are much smaller than the largest one may share the whole pool. This protects a small group from being
-/// stopped when large groups, which have grown one after another, are all loaded again at once and take all free memory.
+/// An eighth of the capacity is a pool for this exemption, and each loaded group gets an equal part of it. Every *small* index is
+/// exempt too, if the small indexes fit into the pool together and the kernel still has memory. That rule protects small groups in
+/// this sequence:
+/// 1. Large groups grow one after another, each while the others are unloaded.
+/// 2. They are all loaded at once, and take all free memory.
+/// 3. Every group above its equal part would now be stopped, although only the large groups have caused the shortage.
 fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let exempt_pool_bytes = memory.capacity_bytes() / 8;
     let resident = groups
@@ -123,15 +128,16 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
         .map(|footprint| footprint.loaded_bytes)
         .max()
         .unwrap_or(0);
-    // An index is small if it has at most an eighth of the size of the largest one.
-    let small_index_bytes = exempt_pool_bytes.min(largest / 8);
-    let small_indexes = resident.filter(|footprint| footprint.loaded_bytes <= small_index_bytes);
+    // An index is small if it fits into the pool, and has at most an eighth of the size of the largest one.
+    let max_small_index_bytes = exempt_pool_bytes.min(largest / 8);
+    let small_indexes =
+        resident.filter(|footprint| footprint.loaded_bytes <= max_small_index_bytes);
     let small_total_bytes: u64 = small_indexes
         .map(|footprint| footprint.resident_bytes)
         .sum();
-    // The kernel counts as having memory while more than a sixteenth of the limit is available.
-    if small_total_bytes <= exempt_pool_bytes && memory.available_bytes > memory.limit_bytes / 16 {
-        equal_part.max(small_index_bytes)
+    let kernel_has_memory = memory.available_bytes > memory.limit_bytes / 16;
+    if small_total_bytes <= exempt_pool_bytes && kernel_has_memory {
+        equal_part.max(max_small_index_bytes)
     } else {
         equal_part
     }
@@ -154,15 +160,15 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], previous: &Verdict) -
         .filter(|footprint| !is_directory(footprint.group.0));
     let mut stops = Stops::new();
     // The warning also covers indexes that each fit alone, but would not fit if all were loaded at once.
-    let all_bytes: u64 = groups.iter().map(|footprint| footprint.loaded_bytes).sum();
-    let mut is_memory_low = all_bytes + hysteresis(previous.warning.is_some()) > capacity;
+    let bytes_if_all_loaded: u64 = groups.iter().map(|footprint| footprint.loaded_bytes).sum();
+    let mut is_memory_low = bytes_if_all_loaded + hysteresis(previous.warning.is_some()) > capacity;
     for tenant in tenants.clone() {
-        let unloaded_bytes = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
+        let bytes_to_load = tenant.loaded_bytes.saturating_sub(tenant.resident_bytes);
         // A group is not stopped while its index and all loaded indexes fit into the guaranteed memory.
-        if memory.index_bytes + unloaded_bytes <= memory.guaranteed_bytes() {
+        if memory.index_bytes + bytes_to_load <= memory.guaranteed_bytes() {
             continue;
         }
-        let free_bytes = memory.headroom_bytes().saturating_sub(unloaded_bytes);
+        let free_bytes = memory.headroom_bytes().saturating_sub(bytes_to_load);
         is_memory_low |= free_bytes < capacity / 3 + hysteresis(previous.warning.is_some());
         let applies = |stop: &Stop| {
             let is_in_effect = previous.stops.get(&tenant.group) >= Some(stop);

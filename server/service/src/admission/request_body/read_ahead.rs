@@ -72,7 +72,7 @@ impl ReadAhead {
             let BufferWriter(writer) = &writer;
             loop {
                 // `request_body` adds the buffered bytes to its memory reservation.
-                request_body.unread_bytes = writer.lock().bytes.len();
+                request_body.read_ahead_bytes = writer.lock().bytes.len();
                 let frame = ready!(Pin::new(&mut request_body).poll_frame(cx));
                 if writer.lock().push(frame) {
                     return Poll::Ready(());
