@@ -61,33 +61,34 @@ pub(crate) fn serve(
     let agent = Arc::clone(&operations.agent);
     // This gauge is nonzero once the node's log or state machine has failed.
     let failed = node.host.metrics().fenced.clone();
-    let requests = Arc::clone(&metrics.calls);
-    let pages = health::router(node.gate.clone(), metrics);
+    let call_metrics = Arc::clone(&metrics.calls);
+    let health_and_metrics_routes = health::router(node.gate.clone(), metrics);
     // `node.gate` is the entry point through which all services reach the groups.
     let kv_service = KvServer::new(KvService::new(node.gate.clone()))
         .max_decoding_message_size(node.gate.settings().message_bytes());
     // The guard authorizes and audits each request before it reaches a service.
-    let guard = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
-    let routes = services(Arc::clone(operations), health_service)?
+    let guard_layer = middleware::from_fn_with_state(node.gate.clone(), guard::guard);
+    let grpc_routes = services(Arc::clone(operations), health_service)?
         .add_service(ConsoleServer::new(ConsoleService(console.clone())))
         .add_service(kv_service.clone())
         .into_axum_router()
         // These routes serve large streamed responses, and count each message against the memory budget.
         .merge(streamed::router(&node.gate))
-        .layer(guard);
-    let console = console::router(routes.clone(), console);
+        .layer(guard_layer);
+    let console_routes = console::router(grpc_routes.clone(), console);
     // The dispatcher passes each request to its handler, or forwards the request to a node that can serve its group. KV calls
     // bypass the router, because they are the most frequent.
     let dispatcher = Dispatcher {
         kv_service: Some(kv_service),
-        router: routes
+        router: grpc_routes
             .layer(middleware::from_fn(grpc_only))
-            .merge(pages)
-            .merge(console),
+            .merge(health_and_metrics_routes)
+            .merge(console_routes),
         access: node.gate.backend().access().cloned(),
+        // This field has no HTTP routes, but the rules by which a request selects its group.
         routes: Some(node.gate.backend().routes().clone()),
         forwarder: Some(Forwarder::new(node.clone(), agent)),
-        requests,
+        requests: call_metrics,
         admission: Arc::clone(&node.gate.admission),
         failed,
     };

@@ -21,15 +21,17 @@ pub(super) struct Duties<V> {
 }
 
 impl<V: PartialEq> Duties<V> {
-    /// Returns the groups to upload. `led` has the groups that the node leads at present. `version` returns a group's current
-    /// version, or `None` if the version is unavailable. An unavailable version counts as a change.
-    pub fn shipped(&self, mut led: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
-        led.retain(|group, _| {
+    /// Returns the groups that the node led when it began to stop, plus those in `led_now` that have changed since.
+    ///
+    /// `version` returns a group's current version, or `None` if the version is unavailable. An unavailable version counts as a change.
+    pub fn groups_to_upload(&self, led_now: Led, version: impl Fn(GroupId) -> Option<V>) -> Led {
+        let mut groups = led_now;
+        groups.retain(|group, _| {
             version(*group)
                 .is_none_or(|current_version| self.versions.get(group) != Some(&current_version))
         });
-        led.extend(&self.led);
-        led
+        groups.extend(&self.led);
+        groups
     }
 }
 
@@ -58,7 +60,7 @@ mod tests {
             (new, 3),
         ];
         assert_eq!(
-            duties.shipped(led.into(), version),
+            duties.groups_to_upload(led.into(), version),
             want.map(|(group, term)| (group, Term(term))).into()
         );
     }

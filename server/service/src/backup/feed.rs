@@ -1,16 +1,21 @@
 //! A feed: the task that uploads ("ships") one group to the backup bucket during one term of leadership.
 //!
-//! The backup of a group is a *chain* of objects: one full copy (a *base*), followed by incremental uploads (*slices*).
+//! The backup of a group is a *chain* of objects: one full copy (a *base*), followed by incremental uploads (*slices*). Each chain
+//! belongs to a *timeline*, which is one branch of the group's history. A new timeline begins when that history branches:
+//! - The group's disks were rolled back to earlier copies.
+//! - The group has had a *quorum recovery*, in which an operator makes it continue without the members that it has lost.
 //!
 //! The feed starts once the leader has applied an entry of its term, and the node has decrypted the newest backup of the cluster's
 //! metadata records. It first lists the bucket to find the end of the newest chain. If that chain matches the group's history, its
 //! end becomes the feed's *position*.
 //!
-//! The feed then runs one round per backup interval. A round takes a *cut*, which is a consistent view of the group between two log
-//! entries. It uploads the changes between the position and the cut as a slice.
-//! `docs/internals/backup.md#shipping` lists the cases in which a round uploads a base instead, or nothing.
+//! The feed then works in *rounds*. A round takes a *cut*, which is a consistent view of the group between two log entries. It uploads
+//! the changes between the position and the cut as a slice. Two loops run the rounds, so that slices continue during a long base upload:
+//! - The *slice loop* runs one round per backup interval. Its rounds never upload a base, but wake the base loop if one is due.
+//! - The *base loop* runs one round when it is woken. That round may also upload its cut as a base.
 //!
-//! The node's `Shipper` starts and ends all feeds. It also holds the settings and the limits on concurrent uploads.
+//! `docs/internals/backup.md#shipping` lists what a round uploads in each case. The node's `Shipper` starts and ends all feeds. It also
+//! holds the settings and the limits on concurrent uploads.
 
 mod listing;
 
@@ -31,15 +36,16 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
+use self::listing::Listing;
 use super::Trigger::{self, Interval};
 use super::{SECOND, Shipper, sleep_until_next_period};
 
-/// A group above this size needs an additional semaphore permit to upload a base or an overdue slice.
+/// A group above this size needs an additional semaphore permit to upload a base, or a slice that is over two intervals late.
 const LARGE_BYTES: u64 = 8 << 20;
 /// The pause after a base, as a multiple of the time that its upload took.
 const BASE_PAUSE_FACTOR: u32 = 10;
-/// Upper bound for the pause after a base, in backup intervals. It applies only if no slice can continue the chain (a *gap*).
-const MAX_GAP_PAUSE_INTERVALS: u32 = 8;
+/// Upper bound for the pause after a base, in backup intervals. It applies only while `Feed::slices_are_blocked` is set.
+const MAX_BLOCKED_PAUSE_INTERVALS: u32 = 8;
 /// The number of time slots into which a timer's period is divided. The timers of the groups in one slot fire together.
 const TIMER_SLOTS: u32 = 256;
 
@@ -49,7 +55,7 @@ pub(super) struct Feed {
     pub term: Term,
     /// The version of the group's state when this feed began.
     first_version: Option<Version>,
-    /// The timeline (the branch of the group's history) that the last listing chose. It changes only while `progress` is locked.
+    /// The timeline that the last listing chose. It changes only while `progress` is locked.
     timeline: Mutex<Timeline>,
     /// Samples of the group's revision over time, by which a restore finds the revision for a time. `Marks` also stores the time of
     /// the oldest change that is not uploaded yet.
@@ -58,16 +64,16 @@ pub(super) struct Feed {
     progress: Arc<tokio::sync::Mutex<Progress>>,
     /// Locked during a round that may upload a base.
     base_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Whether a base is required, because no slice can continue the chain in the bucket.
-    has_gap: AtomicBool,
-    /// Whether the base at the start of the current chain is still being uploaded.
-    lacks_base: AtomicBool,
+    /// Wakes the base loop.
+    wake_base_loop: Notify,
+    /// Whether no slice can be uploaded until a `RoundKind::MayUploadBase` has run. The base loop then shortens its pause.
+    slices_are_blocked: AtomicBool,
+    /// Whether `begin_chain` is still uploading the base of a new chain. Slices go on meanwhile, but cannot be restored yet.
+    is_beginning_chain: AtomicBool,
+    /// Whether a base has failed to upload or has proved unreadable. A new base is then due, however short the chain is.
+    has_failed_base: AtomicBool,
     /// Whether the next round must list the bucket to find the position.
     needs_listing: AtomicBool,
-    /// Whether a base is due, regardless of the position.
-    needs_base: AtomicBool,
-    /// Wakes `ship_bases`.
-    base_is_due: Notify,
     /// The error of the last round, if that round has failed.
     error: Mutex<Option<String>>,
 }
@@ -75,18 +81,38 @@ pub(super) struct Feed {
 /// The part of the group's history that is already in the bucket.
 #[derive(Default)]
 struct Progress {
+    /// The end of the chain that the next slice continues. `None` if the feed knows no such chain.
     position: Option<Position>,
     /// The last revision of a chain that may not belong to the group's history. No slice may continue that chain.
-    unproven: Option<i64>,
+    unproven_end: Option<i64>,
     /// The version of the group's state at the last upload. An equal version means that there is nothing new to upload.
     version: Option<Version>,
 }
 
 impl Progress {
-    /// Advances to the end of a `Shipment`, which is one cut with the metadata for its upload.
+    /// Advances to `position`, the end of `shipment`. A shipment is one cut with the metadata for its upload.
     fn advance_to(&mut self, position: Position, shipment: &Shipment) {
         (self.position, self.version) = (Some(position), Some(shipment.cut.version));
-        self.unproven = None;
+        self.unproven_end = None;
+    }
+}
+
+/// What a round may upload.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoundKind {
+    /// At most a slice.
+    SliceOnly,
+    /// A slice, and also a base if one is due. Only one such round runs at a time.
+    MayUploadBase,
+}
+
+impl RoundKind {
+    /// Returns the kinds of data that the round's cut must be able to write.
+    fn streams(self) -> Streams {
+        match self {
+            Self::SliceOnly => Streams::Slice,
+            Self::MayUploadBase => Streams::Both,
+        }
     }
 }
 
@@ -94,12 +120,15 @@ impl Progress {
 enum Outcome {
     /// The leader has applied no entry of its term yet. Its state may be older than the backup, or belong to another timeline.
     NotReady,
-    /// The backup cannot advance until a base is uploaded, which needs a round that allows a base (`Streams::Both`).
+    /// The backup has not advanced. It waits for a `RoundKind::MayUploadBase`, which either has yet to run or is still uploading.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
-    /// A base was uploaded. The fields are its revision and the duration of the upload.
-    Rebased(i64, Duration),
+    /// The bucket has a new base, which ends at `revision`.
+    ShippedBase {
+        revision: i64,
+        upload_time: Duration,
+    },
 }
 
 async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
@@ -121,23 +150,24 @@ impl Feed {
             marks: marks.into(),
             progress: Arc::default(),
             base_lock: Arc::default(),
-            has_gap: false.into(),
-            lacks_base: false.into(),
+            wake_base_loop: Notify::new(),
+            slices_are_blocked: false.into(),
+            is_beginning_chain: false.into(),
+            has_failed_base: false.into(),
             needs_listing: true.into(),
-            needs_base: false.into(),
-            base_is_due: Notify::new(),
             error: Mutex::default(),
         })
     }
 
-    /// Returns the age of the oldest change that is not uploaded yet, and the error of the last round if it failed.
+    /// Returns the age of the oldest change that is not uploaded yet.
+    pub(super) fn lag(&self) -> Duration {
+        let behind_since = self.marks.lock().behind_since();
+        behind_since.map_or(Duration::ZERO, Time::elapsed)
+    }
+
+    /// Returns the lag, and the error of the last round if it failed.
     pub(super) fn lag_and_error(&self) -> (Duration, Option<String>) {
-        let lag = self
-            .marks
-            .lock()
-            .behind_since()
-            .map_or(Duration::ZERO, Time::elapsed);
-        (lag, self.error.lock().clone())
+        (self.lag(), self.error.lock().clone())
     }
 
     /// Whether the group is unchanged since this feed began, and the next round would only verify an earlier leader's uploads. A
@@ -150,12 +180,14 @@ impl Feed {
         *self.timeline.lock()
     }
 
-    /// Whether this feed may upload the cut.
-    /// All members apply the same changes, so a deposed leader may go on uploading, unless a quorum recovery has begun a new
-    /// timeline.
+    /// Whether this feed may upload the cut. The cut's last entry must be of the feed's term or a later one.
+    ///
+    /// A later term means that this leader was deposed. It may still upload, because all members apply the same changes. The exception
+    /// is a quorum recovery between the two terms, after which the changes belong to another timeline.
     fn may_ship(&self, cut: &Cut) -> bool {
-        let first_timeline = |term| Timeline::of_term(self.group.0, term);
-        cut.term() >= self.term.0 && first_timeline(cut.term()) == first_timeline(self.term.0)
+        // A recovery raises the term by a large fixed step, so a term shows how many recoveries precede it.
+        let recoveries_before = |term| Timeline::of_term(self.group.0, term).number;
+        cut.term() >= self.term.0 && recoveries_before(cut.term()) == recoveries_before(self.term.0)
     }
 
     /// Returns how long before the end of each period this group's timer fires. The offset spreads the groups over the period.
@@ -163,10 +195,10 @@ impl Feed {
         period / TIMER_SLOTS * (self.group.0 % TIMER_SLOTS)
     }
 
-    /// Runs the feed's three loops, once the node has read the cluster's metadata records from the bucket.
+    /// Runs the slice loop, the base loop and the pruning, once the node has read the cluster's metadata records from the bucket.
     pub(super) async fn run(self: Arc<Self>, shipper: Arc<Shipper>) {
         if shipper
-            .records
+            .records_feed
             .newest
             .subscribe()
             .wait_for(Option::is_some)
@@ -176,40 +208,49 @@ impl Feed {
             return;
         }
         tokio::join!(
-            self.ship_slices(&shipper),
-            self.ship_bases(&shipper),
+            self.run_slice_loop(&shipper),
+            self.run_base_loop(&shipper),
             self.prune(&shipper)
         );
     }
 
-    /// Runs a round that uploads a slice, once per backup interval.
-    async fn ship_slices(self: &Arc<Self>, shipper: &Arc<Shipper>) {
+    /// The slice loop: runs one round per backup interval.
+    async fn run_slice_loop(self: &Arc<Self>, shipper: &Arc<Shipper>) {
         let interval = shipper.settings.interval;
         loop {
-            match self.ship(shipper, Streams::Slice, Interval).await {
+            match self
+                .run_round(shipper, RoundKind::SliceOnly, Interval)
+                .await
+            {
                 Ok(Outcome::NotReady) => sleep(interval.min(SECOND)).await,
                 Ok(_) | Err(_) => sleep_until_next_period(interval, self.lead_time(interval)).await,
             }
         }
     }
 
-    /// Uploads a base whenever one is requested, with a pause after each.
-    async fn ship_bases(self: &Arc<Self>, shipper: &Arc<Shipper>) {
+    /// The base loop: runs one round whenever it is woken, and pauses after each base or failure.
+    async fn run_base_loop(self: &Arc<Self>, shipper: &Arc<Shipper>) {
         let (mut failures, mut next_base_at) = (0, Instant::now());
         loop {
-            self.base_is_due.notified().await;
-            // A request during the pause is dropped, unless the backup cannot advance without a base.
-            if Instant::now() < next_base_at && !self.has_gap.load(SeqCst) {
+            self.wake_base_loop.notified().await;
+            // A wake-up during the pause is ignored, unless the backup cannot advance without this loop.
+            if Instant::now() < next_base_at && !self.slices_are_blocked.load(SeqCst) {
                 continue;
             }
             let pause;
-            (failures, pause) = match self.ship(shipper, Streams::Both, Interval).await {
-                Ok(Outcome::Rebased(_, upload_time)) => (0, BASE_PAUSE_FACTOR * upload_time),
+            (failures, pause) = match self
+                .run_round(shipper, RoundKind::MayUploadBase, Interval)
+                .await
+            {
+                Ok(Outcome::ShippedBase { upload_time, .. }) => {
+                    (0, BASE_PAUSE_FACTOR * upload_time)
+                }
                 Ok(_) => continue,
                 Err(_) => (failures + 1, shipper.backoff(failures + 1)),
             };
             next_base_at = Instant::now() + pause;
-            sleep(pause.min(MAX_GAP_PAUSE_INTERVALS * shipper.settings.interval)).await;
+            // The loop may sleep through only a part of the pause. The check above enforces the remainder.
+            sleep(pause.min(MAX_BLOCKED_PAUSE_INTERVALS * shipper.settings.interval)).await;
         }
     }
 
@@ -219,20 +260,22 @@ impl Feed {
         let prune = || async {
             let permit = acquire(&shipper.large_transfers).await;
             let timeline = self.timeline();
-            let pruning = shipper.work(move |_, archive| {
+            let pruning = shipper.with_archive(move |_, archive| {
                 let _permit = permit;
                 archive.thin_group(timeline, keep)
             });
             let pruned = pruning.await;
             let is_unreadable = pruned.as_ref().is_err_and(Error::is_unreadable);
             // Pruning verifies the oldest base that it keeps. If that base is unreadable, a new base must be uploaded.
-            self.needs_base.fetch_or(is_unreadable, SeqCst);
+            self.has_failed_base.fetch_or(is_unreadable, SeqCst);
             // The next listing detects missing objects, and a base that is due because of its age.
             self.needs_listing.store(true, SeqCst);
             pruned
         };
-        let schedule = (self.group, self.lead_time(keep.period()));
-        shipper.prune_periodically(schedule, prune).await;
+        let lead_time = self.lead_time(keep.period());
+        shipper
+            .prune_periodically(self.group, lead_time, prune)
+            .await;
     }
 
     /// Uploads the remaining changes when the feed ends. A missing base is uploaded only if the node is stopping. A failure is
@@ -245,11 +288,14 @@ impl Feed {
         if trigger == Trigger::Stop {
             self.ship_now(&shipper, trigger).await.map(drop)
         } else {
-            self.ship(&shipper, Streams::Slice, trigger).await.map(drop)
+            self.run_round(&shipper, RoundKind::SliceOnly, trigger)
+                .await
+                .map(drop)
         }
     }
 
-    /// Uploads the group at once, and returns the revision that the bucket then has. `None` means that the caller must retry.
+    /// Uploads the group at once, and returns the revision that the bucket then has. Returns `None` if the replica is not
+    /// ready (`Outcome::NotReady`), in which case the caller must retry.
     pub(super) async fn ship_now(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
@@ -258,56 +304,56 @@ impl Feed {
         // An operator's request lists the bucket again. A stopping node forces no listing.
         self.needs_listing
             .fetch_or(trigger != Trigger::Stop, SeqCst);
-        let mut streams = if trigger == Trigger::RequestForBase {
-            Streams::Both
+        let mut kind = if trigger == Trigger::RequestForBase {
+            RoundKind::MayUploadBase
         } else {
-            Streams::Slice
+            RoundKind::SliceOnly
         };
         loop {
-            match self.ship(shipper, streams, trigger).await? {
+            match self.run_round(shipper, kind, trigger).await? {
                 Outcome::NotReady => return Ok(None),
-                Outcome::AwaitsBase => streams = Streams::Both,
-                Outcome::Shipped(revision) | Outcome::Rebased(revision, _) => {
+                Outcome::AwaitsBase => kind = RoundKind::MayUploadBase,
+                Outcome::Shipped(revision) | Outcome::ShippedBase { revision, .. } => {
                     return Ok(Some(revision));
                 }
             }
         }
     }
 
-    /// Runs one round. `Streams::Slice` allows only a slice, and `Streams::Both` also allows a base.
+    /// Runs one round: acquires its locks and permits, and then calls `upload` unless there is nothing to do.
     ///
-    /// The round acquires its permits before it takes a cut, so a waiting group holds no memory.
-    async fn ship(
+    /// The permits are acquired before the cut is taken, so a waiting group holds no memory.
+    async fn run_round(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
-        streams: Streams,
+        kind: RoundKind,
         trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let machine = shipper.node.host.machine();
-        let base_guard = match streams {
-            Streams::Both => Some(Arc::clone(&self.base_lock).lock_owned().await),
-            Streams::Slice => None,
+        let base_guard = match kind {
+            RoundKind::MayUploadBase => Some(Arc::clone(&self.base_lock).lock_owned().await),
+            RoundKind::SliceOnly => None,
         };
-        let large_permit = match streams {
+        let large_permit = match kind {
             _ if machine.bytes_now(self.group) <= LARGE_BYTES => None,
-            Streams::Both => Some(acquire(&shipper.large_transfers).await),
-            Streams::Slice if self.lag_and_error().0 > 2 * shipper.settings.interval => {
-                Some(acquire(&shipper.backlogs).await)
+            RoundKind::MayUploadBase => Some(acquire(&shipper.large_transfers).await),
+            RoundKind::SliceOnly if self.lag() > 2 * shipper.settings.interval => {
+                Some(acquire(&shipper.overdue_slices).await)
             }
-            Streams::Slice => None,
+            RoundKind::SliceOnly => None,
         };
         let progress = Arc::clone(&self.progress).lock_owned().await;
         let (now, version) = (Time::now(), machine.version_now(self.group));
         // The round can be skipped if the bucket has the current state (`is_uploaded`), and no other work is due (`is_idle`).
         let is_uploaded = progress.version.is_some() && progress.version == version;
-        let is_idle = streams == Streams::Slice
-            && !(self.needs_listing.load(SeqCst) || self.needs_base.load(SeqCst))
+        let is_idle = kind == RoundKind::SliceOnly
+            && !(self.needs_listing.load(SeqCst) || self.has_failed_base.load(SeqCst))
             && self.marks.lock().behind_since().is_none();
         match progress.position.filter(|_| is_uploaded) {
             Some(position) if is_idle => {
                 // The node periodically uploads a status object, its backup heartbeat. The next heartbeat will state ("claim") that
                 // this group's backup is complete up to now.
-                shipper.claim(position.claim(self.timeline(), now));
+                shipper.record_claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
             // The bucket has all changes, but the round has other work, such as a listing or a base.
@@ -318,10 +364,10 @@ impl Feed {
             (base_guard, large_permit, acquire(&shipper.uploads).await),
             Arc::clone(self),
         );
-        // `work` runs the closure on a thread that may block.
-        let round = shipper.work(move |shipper, archive| {
+        // The closure runs on a thread that may block.
+        let round = shipper.with_archive(move |shipper, archive| {
             let _permits = permits;
-            let outcome = this.round(shipper, archive, progress, streams, trigger);
+            let outcome = this.upload(shipper, archive, progress, kind, trigger);
             this.on_outcome(shipper, &outcome);
             outcome
         });
@@ -332,7 +378,7 @@ impl Feed {
     fn on_outcome(&self, shipper: &Shipper, outcome: &Result<Outcome, Error>) {
         match outcome {
             Ok(Outcome::NotReady | Outcome::AwaitsBase) => {}
-            Ok(Outcome::Shipped(_) | Outcome::Rebased(..)) => *self.error.lock() = None,
+            Ok(Outcome::Shipped(_) | Outcome::ShippedBase { .. }) => *self.error.lock() = None,
             Err(error) => {
                 // A failed upload may still have been stored, and the bucket may have lost objects during an outage.
                 self.needs_listing.store(true, SeqCst);
@@ -347,39 +393,46 @@ impl Feed {
         }
     }
 
-    /// Uploads the next slice. With [`Streams::Both`], it also uploads a base from the same cut if one is due.
-    fn round(
+    /// The blocking part of a round. It lists the bucket if necessary, takes a cut, and uploads the next slice. If a base is due and
+    /// `kind` allows one, the same cut is also uploaded as a base.
+    fn upload(
         &self,
         shipper: &Shipper,
         archive: &Archive,
         mut progress: OwnedMutexGuard<Progress>,
-        streams: Streams,
+        kind: RoundKind,
         trigger: Trigger,
     ) -> Result<Outcome, Error> {
-        let lacks_base = self.lacks_base.load(SeqCst);
+        let is_beginning_chain = self.is_beginning_chain.load(SeqCst);
         let last_object = progress.position.and_then(|position| position.last);
         // The bucket is listed if a listing was requested, or if the chain's last object is missing. The listing is postponed while
         // the chain's first base is being uploaded.
-        if !lacks_base
+        if !is_beginning_chain
             && (self.needs_listing.swap(false, SeqCst)
                 || last_object.is_some_and(|it| archive.has_vanished(it)))
         {
-            let listed = self.list(shipper, archive, &mut progress, streams);
-            // An error or an outcome means that the listing has found no position. The next round must list the bucket again.
-            if let Some(outcome) = listed.transpose() {
+            let listing = self.list(shipper, archive, &mut progress, kind);
+            // The next round repeats a listing that has failed or is incomplete.
+            if !matches!(listing, Ok(Listing::Complete)) {
                 self.needs_listing.store(true, SeqCst);
-                return outcome;
+            }
+            match listing? {
+                Listing::Complete => {}
+                Listing::ReplicaNotReady => return Ok(Outcome::NotReady),
+                Listing::AwaitsBaseLoop => return Ok(Outcome::AwaitsBase),
             }
         }
-        let Some(shipment) = self.cut(shipper, progress.position, streams, lacks_base)? else {
+        let Some(shipment) = self.take_cut(shipper, progress.position, kind, is_beginning_chain)?
+        else {
             return Ok(Outcome::NotReady);
         };
-        // `after` is `None` if the cut has no slice, for example because a compaction has dropped some of the changes.
-        let continued = progress.position.filter(|_| shipment.cut.after().is_some());
-        self.has_gap.store(continued.is_none(), SeqCst);
-        let Some(mut position) = continued else {
-            if streams == Streams::Slice {
-                self.base_is_due.notify_one();
+        // A slice needs a position, and all changes after it. A compaction may have dropped some of those changes.
+        let has_all_changes = shipment.cut.after().is_some();
+        let slice_start = progress.position.filter(|_| has_all_changes);
+        self.slices_are_blocked.store(slice_start.is_none(), SeqCst);
+        let Some(mut position) = slice_start else {
+            if kind == RoundKind::SliceOnly {
+                self.wake_base_loop.notify_one();
                 return Ok(Outcome::AwaitsBase);
             }
             return self.begin_chain(shipper, archive, progress, &shipment);
@@ -388,23 +441,23 @@ impl Feed {
         // The group may have been purged (permanently deleted) during the upload. The new object is then deleted too.
         shipper.retract_if_purged(archive, &shipment)?;
         let is_base_due = trigger == Trigger::RequestForBase
-            || self.needs_base.load(SeqCst)
+            || self.has_failed_base.load(SeqCst)
             || position.is_base_due(shipper.settings.keep, Time::now());
-        let takes_base = is_base_due && streams == Streams::Both;
-        if takes_base {
+        let uploads_base = is_base_due && kind == RoundKind::MayUploadBase;
+        if uploads_base {
             position.on_base(shipment.bytes);
         } else if is_base_due {
-            self.base_is_due.notify_one();
+            self.wake_base_loop.notify_one();
         }
         progress.advance_to(position, &shipment);
         // The slice cannot be restored until the base of its chain is in the bucket.
-        if lacks_base {
+        if is_beginning_chain {
             return Ok(Outcome::AwaitsBase);
         }
         self.on_shipped(shipper, position, &shipment);
         // Unlocking lets other rounds upload slices during the upload of the base.
         drop(progress);
-        if takes_base {
+        if uploads_base {
             return self.put_base(shipper, archive, &shipment);
         }
         Ok(Outcome::Shipped(position.revision))
@@ -426,16 +479,16 @@ impl Feed {
         let previous_end = progress
             .position
             .map(|it| it.revision)
-            .or(progress.unproven);
+            .or(progress.unproven_end);
         let position = shipment.base_position();
         progress.advance_to(position, shipment);
-        self.lacks_base.store(true, SeqCst);
+        self.is_beginning_chain.store(true, SeqCst);
         drop(progress);
         let outcome = self.put_base(shipper, archive, shipment);
         self.needs_listing.fetch_or(outcome.is_err(), SeqCst);
-        self.lacks_base.store(false, SeqCst);
+        self.is_beginning_chain.store(false, SeqCst);
         let outcome = outcome?;
-        // The revisions between the previous chain's end and the compaction point are in no object.
+        // The revisions between the previous chain's end and the compaction point are in no object, and can never be restored.
         if let Some(previous_end) = previous_end.filter(|it| it + 1 < shipment.cut.compacted()) {
             shipper.gaps.inc();
             tracing::warn!(group = %self.group, after = previous_end, before = shipment.cut.compacted(), "the backup has a gap");
@@ -444,19 +497,19 @@ impl Feed {
         Ok(outcome)
     }
 
-    /// Takes a cut that continues from `position`. Returns `None` if this feed may not upload it.
-    fn cut(
+    /// Takes a cut that continues from `position`, and adds the metadata for its upload. Returns `None` if `may_ship` rejects the cut.
+    fn take_cut(
         &self,
         shipper: &Shipper,
         position: Option<Position>,
-        streams: Streams,
-        lacks_base: bool,
+        kind: RoundKind,
+        is_beginning_chain: bool,
     ) -> Result<Option<Shipment>, Error> {
         let machine = shipper.node.host.machine();
         let cut = machine.cut(
             self.group,
             position.map(|position| position.revision),
-            streams,
+            kind.streams(),
         );
         let cut = cut.map_err(|error| Error::Replica(error.into()))?;
         if !self.may_ship(&cut) {
@@ -476,7 +529,7 @@ impl Feed {
             time,
             marks,
             is_thinned,
-            lacks_base,
+            lacks_base: is_beginning_chain,
             bytes: machine.bytes_now(self.group),
         }))
     }
@@ -490,14 +543,18 @@ impl Feed {
     ) -> Result<Outcome, Error> {
         let (started_at, put) = (Instant::now(), archive.put_base(shipment));
         shipper.retract_if_purged(archive, shipment)?;
-        self.needs_base.store(put.is_err(), SeqCst);
+        self.has_failed_base.store(put.is_err(), SeqCst);
         shipper.record_job_result(self.group, "the base", put.as_ref().err());
-        put.map(|()| Outcome::Rebased(shipment.cut.end().0, started_at.elapsed()))
+        let (revision, _) = shipment.cut.end();
+        put.map(|()| Outcome::ShippedBase {
+            revision,
+            upload_time: started_at.elapsed(),
+        })
     }
 
     /// Records that the group can be restored from the bucket up to the end of this shipment.
     fn on_shipped(&self, shipper: &Shipper, position: Position, shipment: &Shipment) {
-        shipper.claim(position.claim(shipment.timeline, shipment.time));
+        shipper.record_claim(position.claim(shipment.timeline, shipment.time));
         self.marks
             .lock()
             .on_shipped(shipment.time, position.revision);

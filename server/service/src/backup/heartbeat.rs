@@ -8,14 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use multiraft_engine::types::GroupId;
 use multiraft_server_backup::heartbeat::{Claim, Heartbeat, IDLE_INTERVALS};
 use multiraft_server_backup::name::HeartbeatName;
 use multiraft_server_backup::time::{Time, millis};
 use multiraft_server_cluster::internal::is_backed_up;
 use multiraft_server_cluster::is_directory;
 
-use super::{Shipper, sleep_until_next_period};
+use super::{Shipper, WHOLE_NODE, sleep_until_next_period};
 use crate::groups::{Backend, records};
 
 /// The last heartbeat that was uploaded.
@@ -42,7 +41,7 @@ impl Shipper {
     /// The claim's time is capped at this node's last contact with the leader of the directory, the cluster's metadata group.
     /// Otherwise: 1. a group's leader is frozen or cut off; 2. its successor accepts writes; 3. the old leader claims that the
     /// group was idle.
-    pub(super) fn claim(&self, mut claim: Claim) {
+    pub(super) fn record_claim(&self, mut claim: Claim) {
         let contact = self.node.gate.backend().records().contact();
         let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
         claim.complete_millis = claim.complete_millis.min(contact.0);
@@ -68,19 +67,20 @@ impl Shipper {
         }
     }
 
-    /// Uploads a heartbeat, unless one was uploaded after `since` and no group's backup has advanced.
-    pub(super) async fn send_heartbeat(self: &Arc<Self>, since: Time) {
+    /// Uploads a heartbeat, unless the last one is newer than `fresh_after` and no group's backup has advanced since.
+    pub(super) async fn send_heartbeat(self: &Arc<Self>, fresh_after: Time) {
         // No heartbeat is sent before this node has seen a backup of the directory's records in the bucket.
-        if self.records.newest.borrow().is_none() {
+        if !self.records_feed.has_read_bucket() {
             return;
         }
-        let mut sent = Arc::clone(&self.sent).lock_owned().await;
+        let mut sent = Arc::clone(&self.last_heartbeat).lock_owned().await;
         // The directory's leader adds a claim for the backup of those records.
         self.claim_records();
         let is_group_backed_up = |group: u32| {
             let catalog = self.node.gate.backend().catalog();
             is_directory(group) || catalog.group(group).is_some_and(is_backed_up)
         };
+        // Claim times that lie in the future are cleared, and the claims of groups that are no longer backed up are dropped.
         self.next_heartbeat.lock().claims.retain(|group, claim| {
             claim.retract_after(Time::now());
             is_group_backed_up(*group)
@@ -97,8 +97,9 @@ impl Shipper {
             time: Time::now(),
             ends: claims.iter().map(|it| (it.group, it.end())).collect(),
         };
-        // The second comparison is false if the clock was set back. The heartbeat is then uploaded again.
-        if sent.time > since && sent.time <= next.time && sent.ends == next.ends {
+        // A last heartbeat from the future means that the clock was set back. That heartbeat does not count as fresh.
+        let is_fresh = sent.time > fresh_after && sent.time <= next.time;
+        if is_fresh && sent.ends == next.ends {
             return;
         }
         let heartbeat = Heartbeat {
@@ -108,13 +109,12 @@ impl Shipper {
             claims,
         };
         let (node, slot) = (self.node.about.node.get(), next.slot);
-        let put = self.work(move |_, archive| {
+        let put = self.with_archive(move |_, archive| {
             archive.put_message(HeartbeatName { node, slot }, &heartbeat)?;
             *sent = next;
             Ok(())
         });
-        // Group 0 stands for a job of the whole node.
-        self.record_job_result(GroupId(0), "the heartbeat", put.await.err().as_ref());
+        self.record_job_result(WHOLE_NODE, "the heartbeat", put.await.err().as_ref());
     }
 }
 

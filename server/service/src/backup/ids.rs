@@ -49,7 +49,7 @@ impl Ids {
     /// Updates the first unused id from a complete listing of the directory's records in the bucket.
     ///
     /// `copies` lists the stored copies of the records. `newest` is the content of the newest readable copy.
-    pub fn learn(
+    pub fn on_listing(
         &self,
         archive: &Archive,
         copies: &[Listed<RecordsName>],
@@ -68,8 +68,8 @@ impl UsedIds for Shipper {
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
         Box::pin(async move {
             if self.ids.state.lock().unused.is_none() {
-                // `open` lists the bucket, which leads to `Ids::learn`. It counts and logs its own failure.
-                drop(timeout(LISTING_TIMEOUT, self.open()).await);
+                // This call lists the bucket, and passes the result to `Ids::on_listing`. It counts and logs its own failure.
+                drop(timeout(LISTING_TIMEOUT, self.ensure_records_read()).await);
             }
             let mut state = self.ids.state.lock();
             let mut unused = next.max(state.unused.unwrap_or(0));

@@ -6,6 +6,8 @@
 //! The node also uploads two other kinds of object:
 //! - The [`records`] of the *directory*, which is the Raft group that lists all nodes and groups.
 //! - A periodic [`heartbeat`], which states up to which time each group's backup is complete.
+//!
+//! `Shipper` holds the state of all this work. `Shipping` is the handle with which the node starts and stops it.
 
 mod duties;
 mod feed;
@@ -54,7 +56,7 @@ const MAX_UPLOADS: usize = 16;
 const MAX_LARGE_TRANSFERS: usize = 2;
 /// The maximum number of concurrent uploads of overdue slices of large groups.
 /// After an outage, a higher number could make all of them time out on a slow link.
-const MAX_BACKLOGS: usize = 2;
+const MAX_OVERDUE_SLICES: usize = 2;
 const SECOND: Duration = Duration::from_secs(1);
 /// How long a leader waits for a quorum to confirm it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,6 +68,8 @@ const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_BACKOFF_DOUBLINGS: u32 = 8;
 /// The minimum time between two logged failures. An outage of the bucket fails all groups with the same error.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
+/// Takes the place of a group's id for a job that concerns the whole node.
+const WHOLE_NODE: GroupId = GroupId(0);
 
 /// The reason for a round of uploads.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -80,35 +84,44 @@ enum Trigger {
     Stop,
 }
 
+/// A feed, and the handle of the task that runs it.
+#[derive(Clone)]
+struct RunningFeed {
+    feed: Arc<Feed>,
+    task: AbortHandle,
+}
+
 /// Runs all uploads of this node: the groups that it leads, the directory's records, and the backup heartbeats.
 pub(crate) struct Shipper {
     node: NodeParts,
     settings: BackupSettings,
     bucket: Arc<Bucket>,
-    /// The feed of each group, and the handle of its task.
-    feeds: Mutex<BTreeMap<GroupId, (Arc<Feed>, AbortHandle)>>,
-    /// The node's leaderships and the groups' versions when the node began to stop. They decide which groups it must still upload.
+    /// The feed of each group that this node uploads.
+    feeds: Mutex<BTreeMap<GroupId, RunningFeed>>,
+    /// Set when the node begins to stop. It decides which groups the node must still upload.
     duties: OnceLock<Duties<Version>>,
     /// The state of the backup of the directory's records.
-    records: RecordsFeed,
+    records_feed: RecordsFeed,
     /// Finds the group ids that the bucket already uses.
     ids: ids::Ids,
     /// Postpones the deletion of old objects after the node's start, or after a jump of the wall clock.
-    hold: Mutex<Hold>,
+    deletion_hold: Mutex<Hold>,
     /// The contents of the next backup heartbeat.
     next_heartbeat: Mutex<Heartbeats>,
     /// The last backup heartbeat that was uploaded.
-    sent: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
-    /// The error of each maintenance job whose last attempt has failed. Jobs that concern the whole node have group 0.
+    last_heartbeat: Arc<tokio::sync::Mutex<heartbeat::Sent>>,
+    /// The error of each maintenance job (a base, a deletion or a heartbeat) whose last attempt has failed, by group and job name.
     job_errors: Mutex<BTreeMap<(GroupId, &'static str), String>>,
     /// Wakes the main loop, so that it checks the node's leaderships before the next full second.
     wake: Notify,
+    /// The permits that enforce `MAX_UPLOADS`.
     uploads: Arc<Semaphore>,
+    /// The permits that enforce `MAX_LARGE_TRANSFERS`.
     large_transfers: Arc<Semaphore>,
-    /// The permits for overdue slices of large groups.
-    backlogs: Arc<Semaphore>,
+    /// The permits that enforce `MAX_OVERDUE_SLICES`.
+    overdue_slices: Arc<Semaphore>,
     /// Limits the web console to one listing of restore points at a time.
-    listings: Arc<Semaphore>,
+    console_listings: Arc<Semaphore>,
     /// The number of times that revisions were compacted before their upload.
     gaps: Counter,
     failures: Counter,
@@ -127,7 +140,9 @@ pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Close
 
 /// The handle of the shipper's task. Dropping it aborts all uploads.
 pub(crate) struct Shipping {
+    /// Holds the one task, or none if the node has no bucket.
     task: JoinSet<()>,
+    /// Dropping this sender tells the task to stop.
     stop: oneshot::Sender<()>,
     shipper: Option<Weak<Shipper>>,
 }
@@ -191,21 +206,21 @@ impl Shipper {
     pub fn new(node: NodeParts, settings: BackupSettings, bucket: Arc<Bucket>) -> Arc<Self> {
         Arc::new(Self {
             ids: ids::Ids::new(&node),
-            hold: Hold::new(settings.keep).into(),
+            deletion_hold: Hold::new(settings.keep).into(),
             node,
             settings,
             bucket,
             feeds: Mutex::default(),
             duties: OnceLock::new(),
-            records: RecordsFeed::new(),
+            records_feed: RecordsFeed::new(),
             next_heartbeat: Mutex::default(),
-            sent: Arc::default(),
+            last_heartbeat: Arc::default(),
             job_errors: Mutex::default(),
             wake: Notify::new(),
             uploads: Arc::new(Semaphore::new(MAX_UPLOADS)),
             large_transfers: Arc::new(Semaphore::new(MAX_LARGE_TRANSFERS)),
-            backlogs: Arc::new(Semaphore::new(MAX_BACKLOGS)),
-            listings: Arc::new(Semaphore::new(1)),
+            overdue_slices: Arc::new(Semaphore::new(MAX_OVERDUE_SLICES)),
+            console_listings: Arc::new(Semaphore::new(1)),
             gaps: Counter::default(),
             failures: Counter::default(),
             failure_logged_at: Mutex::default(),
@@ -222,11 +237,11 @@ impl Shipper {
         loop {
             while tasks.try_join_next().is_some() {}
             while final_uploads.try_join_next().is_some() {}
-            self.follow_leadership(&mut tasks, &mut final_uploads);
+            self.update_feeds(&mut tasks, &mut final_uploads);
             // The result is not needed here. The call detects jumps of the wall clock.
             self.remaining_deletion_delay();
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
-            for (group, (feed, _)) in &*self.feeds.lock() {
+            for (group, RunningFeed { feed, .. }) in &*self.feeds.lock() {
                 feed.marks.lock().sample(now, revisions.get(group).copied());
             }
             tokio::select! {
@@ -235,30 +250,30 @@ impl Shipper {
                 _ = &mut stop => break,
             }
         }
-        self.follow_leadership(&mut tasks, &mut final_uploads);
+        self.update_feeds(&mut tasks, &mut final_uploads);
         tasks.shutdown().await;
-        if timeout(FINAL_UPLOAD_TIMEOUT, self.finish(final_uploads)).await != Ok(true) {
+        if timeout(FINAL_UPLOAD_TIMEOUT, self.upload_before_stop(final_uploads)).await != Ok(true) {
             tracing::warn!("the node stops before the bucket has its last writes");
         }
     }
 
     /// Runs the final uploads of a stopping node. Returns whether all uploads have succeeded.
-    async fn finish(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
-        // `own_position` is `None` while this node has no records of the directory.
-        let is_synced =
-            self.own_position().is_some() && self.sync_records(Trigger::Stop).await.is_ok();
-        // No group may be uploaded until the node has compared its records with those in the bucket.
-        if !is_synced && self.records.newest.borrow().is_none() {
+    async fn upload_before_stop(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
+        let has_records = self.own_records_position().is_some();
+        let is_synced = has_records && self.sync_records(Trigger::Stop).await.is_ok();
+        // No group may be uploaded until the node has read the directory's records from the bucket. The stop then succeeds only if
+        // there is no group to upload.
+        if !is_synced && !self.records_feed.has_read_bucket() {
             return self.feeds.lock().is_empty();
         }
         // Changed groups are uploaded first. This node may have just taken over many groups from stopping peers, and may lack
         // the time to check the backup of each.
         let feeds = self.feeds.lock().clone().into_iter();
-        let (unchanged, changed): (Vec<_>, Vec<_>) =
-            feeds.partition(|(group, (feed, _))| feed.has_only_listing_due(self.version(*group)));
+        let (unchanged, changed): (Vec<_>, Vec<_>) = feeds
+            .partition(|(group, running)| running.feed.has_only_listing_due(self.version(*group)));
         let mut is_complete = true;
         for batch in [changed, unchanged] {
-            for (_, (feed, _)) in batch {
+            for (_, RunningFeed { feed, .. }) in batch {
                 final_uploads.spawn_boxed(feed.end(Arc::clone(self), Trigger::Stop));
             }
             while let Some(outcome) = final_uploads.join_next().await {
@@ -277,16 +292,17 @@ impl Shipper {
 
     /// Checks whether the wall clock has jumped, and returns how long deletions must still wait.
     fn remaining_deletion_delay(&self) -> Option<Duration> {
-        self.hold
+        self.deletion_hold
             .lock()
             .look(Time::now(), crate::groups::records::now())
     }
 
     /// Calls `prune` once in each deletion period (`Keep::period`), `lead_time` before the period ends. A transient failure is retried
-    /// with backoff. A failure is recorded as an error of `group`.
+    /// with backoff. A failure is recorded as an error of `group`, which may be `WHOLE_NODE`.
     async fn prune_periodically<F: Future<Output = Result<(), Error>>>(
         &self,
-        (group, lead_time): (GroupId, Duration),
+        group: GroupId,
+        lead_time: Duration,
         prune: impl Fn() -> F,
     ) {
         let mut failures = 0;
@@ -307,9 +323,10 @@ impl Shipper {
 
     /// Stores or clears the error of a maintenance job, for the node's status.
     fn record_job_result(&self, group: GroupId, job: &'static str, error: Option<&Error>) {
-        let what = match group.0 {
-            0 => job.to_owned(),
-            _ => format!("{job} of group {group}"),
+        let what = if group == WHOLE_NODE {
+            job.to_owned()
+        } else {
+            format!("{job} of group {group}")
         };
         let mut job_errors = self.job_errors.lock();
         match error {
@@ -333,13 +350,10 @@ impl Shipper {
     /// Keeps one feed for each group and term that this node leads. While the node stops, [`duties`] chooses the groups.
     ///
     /// A feed that ends uploads a final slice, because the group may never get another leader, as when its nodes stop one by one.
-    fn follow_leadership(
-        self: &Arc<Self>,
-        tasks: &mut JoinSet<()>,
-        final_uploads: &mut FinalUploads,
-    ) {
+    fn update_feeds(self: &Arc<Self>, tasks: &mut JoinSet<()>, final_uploads: &mut FinalUploads) {
         let me = self.node.about.node.get();
-        let is_shipped = |group: &GroupId| {
+        // A group is uploaded only if its record lists this node as a member, and the backup covers a group in its state.
+        let is_eligible = |group: &GroupId| {
             let catalog = self.node.gate.backend().catalog();
             catalog.group(group.0).is_some_and(|record| {
                 is_backed_up(record) && members(record).any(|node| node == me)
@@ -347,35 +361,36 @@ impl Shipper {
         };
         let mut led = self.led();
         if let Some(duties) = self.duties.get() {
-            led = duties.shipped(led, |group| self.version(group));
+            led = duties.groups_to_upload(led, |group| self.version(group));
         }
-        led.retain(|group, _| is_shipped(group));
+        led.retain(|group, _| is_eligible(group));
         let mut feeds = self.feeds.lock();
-        feeds.retain(|group, (feed, task)| {
+        feeds.retain(|group, RunningFeed { feed, task }| {
             let continues = led.get(group) == Some(&feed.term);
             if !continues {
                 task.abort();
             }
-            if !continues && is_shipped(group) && self.records.newest.borrow().is_some() {
+            if !continues && is_eligible(group) && self.records_feed.has_read_bucket() {
                 final_uploads
                     .spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Trigger::Interval));
             }
             continues
         });
-        (self.job_errors.lock()).retain(|(group, _), _| group.0 == 0 || feeds.contains_key(group));
+        (self.job_errors.lock())
+            .retain(|(group, _), _| *group == WHOLE_NODE || feeds.contains_key(group));
         for (group, term) in led {
             feeds.entry(group).or_insert_with(|| {
                 let feed = Feed::new(group, term, self.version(group));
-                (
-                    Arc::clone(&feed),
-                    tasks.spawn_boxed(feed.run(Arc::clone(self))),
-                )
+                let task = tasks.spawn_boxed(Arc::clone(&feed).run(Arc::clone(self)));
+                RunningFeed { feed, task }
             });
         }
     }
 
-    /// Runs `work` with the bucket, on a thread that may block. The node must be enrolled (registered in the directory).
-    async fn work<T: Send + 'static>(
+    /// Runs `work` on a thread that may block, and records its failure. `Archive` is this cluster's part of the bucket.
+    ///
+    /// The node must be enrolled (registered in the directory).
+    async fn with_archive<T: Send + 'static>(
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &Archive) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
@@ -416,8 +431,7 @@ impl Shipper {
         } else {
             Trigger::Request
         };
-        // `open` reads the directory's records from the bucket, unless the node has done so already.
-        let (started_at, opened) = (Time::now(), &self.open().await);
+        let (started_at, records_read) = (Time::now(), &self.ensure_records_read().await);
         let outcomes = request.group_ids.into_iter().map(|group_id| async move {
             let group = GroupId(group_id);
             if self.node.events.leader(group) != Some(self.node.about.node) {
@@ -425,18 +439,20 @@ impl Shipper {
             }
             let confirmed = self.node.host.read_index_within(group, QUORUM_TIMEOUT);
             confirmed.await.ok()?;
-            let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.0));
+            let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.feed));
             let text = |error: Error| error.to_string();
             // `shipped` is the revision that the bucket now has (0 for the directory), or the text of an error.
-            let shipped = match (opened, feed) {
+            let shipped = match (records_read, feed) {
                 _ if is_directory(group_id) => {
                     self.sync_records(trigger).await.map(|()| 0).map_err(text)
                 }
                 (Err(error), _) => Err(error.to_string()),
-                (Ok(()), Some(feed)) => {
-                    let shipped = feed.ship_now(self, trigger).await;
-                    shipped.transpose()?.map_err(text)
-                }
+                (Ok(()), Some(feed)) => match feed.ship_now(self, trigger).await {
+                    Ok(Some(revision)) => Ok(revision),
+                    // The replica is not ready to upload, so the response omits the group.
+                    Ok(None) => return None,
+                    Err(error) => Err(text(error)),
+                },
                 (Ok(()), None) => {
                     // The group has no feed yet. The main loop creates one.
                     self.wake.notify_one();
@@ -468,13 +484,13 @@ impl Shipper {
 
     /// Returns the age of the oldest write that is not uploaded yet. `None` if this node does not upload the group.
     pub fn lag(&self, group: GroupId) -> Option<Duration> {
-        Some(self.feeds.lock().get(&group)?.0.lag_and_error().0)
+        Some(self.feeds.lock().get(&group)?.feed.lag())
     }
 
     pub fn status(&self) -> BackupStatus {
         let mut lags_and_errors: Vec<_> =
-            (self.feeds.lock().values().map(|it| it.0.lag_and_error())).collect();
-        lags_and_errors.push(self.records.lag_and_error());
+            (self.feeds.lock().values().map(|it| it.feed.lag_and_error())).collect();
+        lags_and_errors.push(self.records_feed.lag_and_error());
         let lag = lags_and_errors
             .iter()
             .map(|(lag, _)| *lag)
@@ -486,7 +502,7 @@ impl Shipper {
         let (failing_lag, error) = failing.max().unwrap_or_default();
         BackupStatus {
             lag_millis: millis(lag),
-            // An upload that is failing is late after `GRACE`. Any other upload may lag by three more intervals.
+            // A failing upload is late once its lag exceeds `GRACE`. Any other upload gets three backup intervals on top of that.
             is_late: failing_lag > GRACE || lag > 3 * self.settings.interval + GRACE,
             error,
             gaps: self.gaps.get(),

@@ -20,7 +20,7 @@ impl Shipper {
         let unknown = || Status::not_found(format!("the directory has no group {group}"));
         let (directory, tenant_groups) = self.tenant_groups(group).ok_or_else(unknown)?;
         let bucket = Arc::clone(&self.bucket);
-        let permit = Arc::clone(&self.listings).acquire_owned().await;
+        let permit = Arc::clone(&self.console_listings).acquire_owned().await;
         let listing = tokio::task::spawn_blocking(move || {
             let _permit = permit; // the task holds the permit, because it outlives a cancelled caller
             list(&Archive { bucket, directory }, &tenant_groups)

@@ -8,6 +8,9 @@
 //!
 //! An upload normally continues the history of the bucket's newest records: it *descends* from them. A leader whose records do not,
 //! as after a rollback of its disk, begins a new *timeline* (a branch of the backup's history).
+//!
+//! The records' *version* is `(generation, revision)`. Each change raises the revision, and each recovery of the directory from a lost
+//! quorum raises the generation. Their *position* is `(version, term)`, with the term of the directory's leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,11 +28,15 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{QUORUM_TIMEOUT, SECOND, Shipper, Trigger};
+use super::{QUORUM_TIMEOUT, SECOND, Shipper, Trigger, WHOLE_NODE};
 use crate::groups::Backend;
 
 /// The time between two checks of whether a new leader has loaded its records.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+fn version_of((version, _term): RecordsPosition) -> (u32, u64) {
+    version
+}
 
 /// The state of the backup of the records on this node.
 pub(super) struct RecordsFeed {
@@ -37,7 +44,7 @@ pub(super) struct RecordsFeed {
     pub newest: watch::Sender<Option<RecordsName>>,
     /// The newest records in the bucket that this node's records are known to descend from.
     verified_ancestor: Mutex<Option<RecordsName>>,
-    /// The position (the version of the records) that the bucket has yet to reach, and the time from which the delay counts as lag.
+    /// The position that the bucket has yet to reach, and the time from which the delay counts as lag.
     pending_upload: Mutex<Option<(RecordsPosition, Instant)>>,
     /// The error of the last attempt, if it failed.
     error: Mutex<Option<String>>,
@@ -62,6 +69,11 @@ impl RecordsFeed {
         *self.newest.borrow()
     }
 
+    /// Whether this node has read any records from the bucket since its start.
+    pub fn has_read_bucket(&self) -> bool {
+        self.newest().is_some()
+    }
+
     /// Whether this node's records are known to descend from the newest ones in the bucket.
     fn descends_from_newest(&self) -> bool {
         *self.verified_ancestor.lock() == self.newest()
@@ -83,13 +95,13 @@ impl Shipper {
         group.and_then(|group| self.node.events.leader(group)) == Some(self.node.about.node)
     }
 
-    /// Returns the version of this node's copy of the records, as `((generation, revision), term)`. A recovery of the directory
-    /// raises the generation. Returns `None` if the node has just joined, and so has revision 0 and lacks the groups.
+    /// Returns the position of this node's copy of the records. Returns `None` if the node is not enrolled, or has just joined and so
+    /// has revision 0 and lacks the groups.
     ///
     /// The position includes the leader's term, so that each new leader uploads. Otherwise: 1. a node with a wrong URL is
     /// elected; 2. it uploads the records and its groups to its own empty bucket; 3. the records do not change, so no other node
     /// notices a missing upload.
-    pub(super) fn own_position(&self) -> Option<RecordsPosition> {
+    pub(super) fn own_records_position(&self) -> Option<RecordsPosition> {
         let records = self.node.gate.backend().records();
         let cluster = records.cluster().filter(|cluster| cluster.revision != 0)?;
         Some((
@@ -103,16 +115,18 @@ impl Shipper {
         let interval = self.settings.interval;
         loop {
             let mut pause = SECOND;
-            // `in_directory` returns the position of the stored records in the form of `own_position`, without their timeline.
-            let stored = self.records.newest().map(RecordsName::in_directory);
+            // `in_directory` extracts the position from an object's name, without the timeline.
+            let stored_position = self.records_feed.newest().map(RecordsName::in_directory);
             // The bucket must be checked after a failure, and by a leader that has not verified the bucket's newest records.
-            let needs_check = self.records.error.lock().is_some()
-                || (self.leads_directory() && !self.records.descends_from_newest());
-            // A sync is due if `needs_check` is set, if the bucket is behind this node, or if the bucket has a later generation or
-            // revision than this node.
-            if let Some(own) = self
-                .own_position()
-                .filter(|own| needs_check || stored.is_none_or(|it| it < *own || it.0 > own.0))
+            let needs_check = self.records_feed.error.lock().is_some()
+                || (self.leads_directory() && !self.records_feed.descends_from_newest());
+            // The bucket may be behind this node, or have a later version than this node.
+            let differs_from_bucket = |own: RecordsPosition| {
+                stored_position
+                    .is_none_or(|stored| stored < own || version_of(stored) > version_of(own))
+            };
+            if let Some(own) = self.own_records_position()
+                && (needs_check || differs_from_bucket(own))
             {
                 // A node that does not lead sees the leader's upload up to an interval later.
                 let delay = if self.leads_directory() {
@@ -121,7 +135,7 @@ impl Shipper {
                     interval
                 };
                 let started_at = Instant::now();
-                self.records
+                self.records_feed
                     .pending_upload
                     .lock()
                     .get_or_insert((own, started_at + delay));
@@ -130,8 +144,8 @@ impl Shipper {
                     Ok(()) => interval,
                     Err(_) => pause.max(10 * started_at.elapsed()),
                 };
-            } else if stored.is_some() {
-                *self.records.pending_upload.lock() = None;
+            } else if stored_position.is_some() {
+                *self.records_feed.pending_upload.lock() = None;
             }
             sleep(pause.min(interval)).await;
         }
@@ -145,43 +159,50 @@ impl Shipper {
                 return Ok(());
             }
             self.sync_records(Trigger::Request).await?;
-            if !self.records.descends_from_newest() {
+            if !self.records_feed.descends_from_newest() {
                 return Ok(());
             }
-            let pruning = self.work(move |_, archive| archive.thin_records(keep));
+            let pruning = self.with_archive(move |_, archive| archive.thin_records(keep));
             pruning.await
         };
-        // The job belongs to no group, so its errors are recorded for the id 0. It runs at the very end of each period.
-        self.prune_periodically((GroupId(0), Duration::ZERO), prune)
+        // The job runs at the very end of each period.
+        self.prune_periodically(WHOLE_NODE, Duration::ZERO, prune)
             .await;
     }
 
     /// Adds a statement ("claim") that the bucket has the newest records to the next backup heartbeat, the status object that this
     /// node uploads periodically. Only the directory's leader can make that claim.
     pub(super) fn claim_records(&self) {
-        let (now, own) = (Time::now(), self.own_position());
-        let is_current = |it: &RecordsName| own.is_some_and(|own| own.0 <= it.in_directory().0);
-        let newest = self.records.verified_ancestor.lock().filter(is_current);
-        if let Some(name @ RecordsName { position, time }) =
-            newest.filter(|_| self.leads_directory())
-        {
-            let (generation, revision) = position.0;
-            self.claim(Claim {
+        let (now, own) = (Time::now(), self.own_records_position());
+        let is_current = |it: &RecordsName| {
+            own.is_some_and(|own| version_of(own) <= version_of(it.in_directory()))
+        };
+        let newest = self
+            .records_feed
+            .verified_ancestor
+            .lock()
+            .filter(is_current);
+        if let Some(name) = newest.filter(|_| self.leads_directory()) {
+            let (generation, revision) = version_of(name.in_directory());
+            // An object's name packs the timeline and the generation into one number.
+            let (timeline_and_generation, _) = version_of(name.position);
+            // A claim has the fields of an ordinary group. The records' revision goes into `index`.
+            self.record_claim(Claim {
                 // `directory_group` returns the id of the directory's Raft group in a generation.
-                group: directory_group(name.in_directory().0.0),
-                timeline: generation.into(),
+                group: directory_group(generation),
+                timeline: timeline_and_generation.into(),
                 revision: 0,
                 index: revision,
                 complete_millis: now.0,
-                written_millis: time.0,
+                written_millis: name.time.0,
             });
         }
     }
 
     /// Reads the records from the bucket, unless this node has done so already. A successful read proves that the node's URL and key
     /// are right.
-    pub(super) async fn open(self: &Arc<Self>) -> Result<(), Error> {
-        if self.records.newest().is_some() {
+    pub(super) async fn ensure_records_read(self: &Arc<Self>) -> Result<(), Error> {
+        if self.records_feed.has_read_bucket() {
             return Ok(());
         }
         self.sync_records(Trigger::Interval).await
@@ -189,23 +210,23 @@ impl Shipper {
 
     /// Runs [`Self::find_or_upload_newest_records`] on a blocking thread, and stores its result.
     pub(super) async fn sync_records(self: &Arc<Self>, trigger: Trigger) -> Result<(), Error> {
-        let sync_lock = Arc::clone(&self.records.sync_lock).lock_owned().await;
-        let synced = self.work(move |this, archive| {
+        let sync_lock = Arc::clone(&self.records_feed.sync_lock).lock_owned().await;
+        let synced = self.with_archive(move |this, archive| {
             let (_guard, directory) = (sync_lock, archive.directory);
-            // A new cluster has no records for a moment. The inner result keeps that error out of the log.
-            let newest = this
-                .find_or_upload_newest_records(archive, trigger)?
-                .ok_or(Error::NoRecords { directory });
-            Ok(newest.map(|newest| {
-                this.records.newest.send_replace(Some(newest));
-                this.records
-                    .pending_upload
-                    .lock()
-                    .take_if(|(position, _)| *position <= newest.in_directory());
-            }))
+            let Some(newest) = this.find_or_upload_newest_records(archive, trigger)? else {
+                // A new cluster has no records for a moment. `with_archive` counts and logs only an outer `Err`, so this one is
+                // wrapped in `Ok`.
+                return Ok(Err(Error::NoRecords { directory }));
+            };
+            this.records_feed.newest.send_replace(Some(newest));
+            this.records_feed
+                .pending_upload
+                .lock()
+                .take_if(|(position, _)| *position <= newest.in_directory());
+            Ok(Ok(()))
         });
         let synced = synced.await.flatten();
-        *self.records.error.lock() = synced.as_ref().err().map(ToString::to_string);
+        *self.records_feed.error.lock() = synced.as_ref().err().map(ToString::to_string);
         synced
     }
 
@@ -216,45 +237,48 @@ impl Shipper {
         archive: &Archive,
         trigger: Trigger,
     ) -> Result<Option<RecordsName>, Error> {
-        let known = self.records.newest();
+        let known = self.records_feed.newest();
         let may_upload = self.leads_directory() || (trigger == Trigger::Stop && known.is_some());
-        let may_upload = may_upload && self.own_position().is_some();
+        let may_upload = may_upload && self.own_records_position().is_some();
         // `create` makes the cluster's folder in a `file://` bucket. `RequestForBase` is the operator's request for a full backup.
         if known.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;
         }
-        // If the known object is still reliable (`trusted`), only newer objects are listed. An operator's request, a deletion round, an
-        // earlier error or a missing object forces a complete listing. So does an upload whose descent is not verified yet.
-        let trusted = known.filter(|known| {
+        // A listing normally covers only the objects after the newest known one. `list_after` is `None` for a complete listing, which
+        // each of these cases forces: an operator's request or a round of deletions; an upload whose descent is not verified yet; an
+        // earlier error; a known object that has vanished.
+        let list_after = known.filter(|known| {
             matches!(trigger, Trigger::Interval | Trigger::Stop)
-                && (self.records.descends_from_newest() || !may_upload)
-                && self.records.error.lock().is_none()
+                && (self.records_feed.descends_from_newest() || !may_upload)
+                && self.records_feed.error.lock().is_none()
                 && !archive.has_vanished(*known)
         });
-        let listed = archive.list_records(trusted)?;
-        let newest = listed.last().map(|object| object.name).or(trusted);
-        if trusted.is_some() && !may_upload {
+        let listed = archive.list_records(list_after)?;
+        let newest = listed.last().map(|object| object.name).or(list_after);
+        if list_after.is_some() && !may_upload {
             return Ok(newest);
         }
         // The content of the newest readable records, if they are on the newest timeline.
         let stored = match archive.last_records(&listed) {
-            Ok((at, records)) => (Some(listed[at].name.timeline())
-                == newest.map(RecordsName::timeline))
-            .then_some(records),
+            Ok((at, records)) => {
+                let is_on_newest_timeline =
+                    Some(listed[at].name.timeline()) == newest.map(RecordsName::timeline);
+                is_on_newest_timeline.then_some(records)
+            }
             // A damaged object does not show that this node's settings are wrong, and must not stop all backups.
             Err(Error::Damaged { .. } | Error::NoRecords { .. }) => None,
             Err(error) => return Err(error),
         };
-        let mut needs_upload = trigger == Trigger::RequestForBase;
-        if trusted.is_none() {
-            // `learn` updates the first group id that the backup has not used.
-            self.ids.learn(archive, &listed, stored.as_ref())?;
+        let mut forces_upload = trigger == Trigger::RequestForBase;
+        if list_after.is_none() {
+            // A complete listing also shows which group ids the backup has used.
+            self.ids.on_listing(archive, &listed, stored.as_ref())?;
             // Each version of the records is stored in several copies. It is uploaded again if one of them is missing or
             // unreadable.
             let copies = listed.iter().rev().take(RECORDS_COPIES);
             let copies =
                 copies.filter(|copy| Some(copy.name.position) == newest.map(|it| it.position));
-            needs_upload |=
+            forces_upload |=
                 copies.filter(|it| archive.read_through(it).is_ok()).count() < RECORDS_COPIES;
         }
         // `timeline` is the timeline to upload to, or `None` if this node must not upload.
@@ -263,17 +287,18 @@ impl Shipper {
             None => Some(0),
             Some(newest) => self.records_timeline(archive, newest, stored.as_ref(), trigger)?,
         };
-        let Some((timeline, own)) = timeline.zip(self.own_position()) else {
+        let Some((timeline, own)) = timeline.zip(self.own_records_position()) else {
             return Ok(newest);
         };
-        // The records are uploaded, unless the bucket has enough readable copies of this version or a later one. `own.1` is the term.
+        let (_, term) = own;
+        // The records are uploaded, unless the bucket has enough readable copies of this position or a later one.
         let verified_ancestor = match newest {
-            Some(it) if !needs_upload && (it.timeline(), it.in_directory()) >= (timeline, own) => {
+            Some(it) if !forces_upload && (it.timeline(), it.in_directory()) >= (timeline, own) => {
                 it
             }
-            Some(_) | None => archive.put_records_on(timeline, &self.own_records(), own.1)?,
+            Some(_) | None => archive.put_records_on(timeline, &self.own_records(), term)?,
         };
-        *self.records.verified_ancestor.lock() = Some(verified_ancestor);
+        *self.records_feed.verified_ancestor.lock() = Some(verified_ancestor);
         Ok(Some(verified_ancestor))
     }
 
@@ -291,14 +316,15 @@ impl Shipper {
         stored: Option<&Records>,
         trigger: Trigger,
     ) -> Result<Option<u32>, Error> {
-        let (end @ (generation, index), _) = newest.in_directory();
+        let stored_version = version_of(newest.in_directory());
         let continues_bucket_history = || {
-            self.own_position().is_some_and(|own| own.0 >= end)
+            self.own_records_position()
+                .is_some_and(|own| version_of(own) >= stored_version)
                 && stored.is_none_or(|stored| descends(&self.own_records(), stored))
         };
-        // A copy that does not continue the bucket's history may merely be stale. A stale copy catches up while the node confirms its
+        // This node's records may fail the check merely because they are stale. Stale records catch up while the node confirms its
         // leadership, so the check is repeated afterwards.
-        let is_confirmed =
+        let is_confirmed_leader =
             !continues_bucket_history() && archive.bucket.wait(self.confirm_leadership())?;
         if continues_bucket_history() {
             return Ok(Some(newest.timeline()));
@@ -306,9 +332,12 @@ impl Shipper {
         if !self.leads_directory() {
             return Ok(None);
         }
-        if !is_confirmed {
-            let group = directory_group(generation);
-            return Err(Error::Ahead { group, index });
+        if !is_confirmed_leader {
+            let (generation, revision) = stored_version;
+            return Err(Error::Ahead {
+                group: directory_group(generation),
+                index: revision,
+            });
         }
         // A node that a recovery of the directory has declared lost must not begin a timeline. Otherwise: 1. the lost nodes start
         // again; 2. they elect a leader of their old directory; 3. its records hide those of the recovered cluster.
@@ -355,7 +384,11 @@ impl Shipper {
     /// The result is false if this node's directory has an older generation than the one in the bucket.
     pub(super) fn is_confirmed_member(&self, group: GroupId) -> bool {
         let records = self.node.gate.backend().records();
-        let stored_generation = self.records.newest().map(|it| it.in_directory().0.0);
+        let stored_version = self
+            .records_feed
+            .newest()
+            .map(|it| version_of(it.in_directory()));
+        let stored_generation = stored_version.map(|(generation, _)| generation);
         // A replica is sealed if its group is deleted, or a quorum recovery has left it out.
         records.current_leader().is_some()
             && stored_generation <= records.cluster().map(|own| own.generation)

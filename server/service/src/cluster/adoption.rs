@@ -38,12 +38,20 @@ pub(super) const NO_CLAIM: u64 = 0;
 /// How long an adoption waits for the leaders of the adopted groups to report those groups to the directory.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The reservation of this node for one adoption, or for one recovery of the directory from a lost quorum.
+#[derive(Clone, Copy)]
+pub(super) struct Claim {
+    /// Identifies the adoption or the recovery. A request with the same id renews the claim.
+    id: u64,
+    made_at: Instant,
+}
+
 /// Fills in the addresses that a node does not advertise, from the Raft address at which it was reached.
 pub(super) fn with_missing_addresses(mut node: NodeRecord, raft: &PeerAddress) -> NodeRecord {
     if node.raft_address.is_empty() {
         node.raft_address = raft.to_string();
     }
-    // An API address with a wildcard host, such as 0.0.0.0, gets the host of the Raft address.
+    // An API address with a wildcard host, such as 0.0.0.0, gets the host of the Raft address. `dialable` is empty for a wildcard.
     if let Some(mut api) =
         address(&node.api_address).filter(|_| dialable(&node.api_address).is_empty())
     {
@@ -56,8 +64,8 @@ pub(super) fn with_missing_addresses(mut node: NodeRecord, raft: &PeerAddress) -
 impl Agent {
     /// Makes this node's incarnation permanent, before the directory records it.
     ///
-    /// A log that was never written gets a new incarnation at each start, because it may have lost its files. One dummy write
-    /// prevents that.
+    /// The node's Raft log stores the incarnation. A log that was never written looks like one that has lost its files, and so gets a
+    /// new incarnation at each start. One dummy write makes the log keep its incarnation.
     pub(super) async fn persist_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
         let empty_write = GroupWrite {
@@ -112,7 +120,7 @@ impl Agent {
     /// gets the node's copy of the records instead.
     ///
     /// The request also claims the node, unless it has [`NO_CLAIM`]. It fails if another claim has not expired yet.
-    pub(super) async fn description(
+    pub(super) async fn describe_and_claim(
         &self,
         request: DescribeRequest,
     ) -> Result<Description, Status> {
@@ -129,18 +137,22 @@ impl Agent {
             ));
         }
         let mut last_claim = self.enrolling.lock().await;
-        // The directory id is 0 if the node is not enrolled. Only a recovery claims an enrolled node.
         description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
-        if request.claim != NO_CLAIM && (description.directory_id == 0 || request.wants_records) {
+        let (is_enrolled, is_recovery) = (description.directory_id != 0, request.wants_records);
+        // An adoption claims only nodes that are not enrolled. A recovery claims any node.
+        if request.claim != NO_CLAIM && (!is_enrolled || is_recovery) {
             if last_claim
-                .is_some_and(|(other, at)| other != request.claim && at.elapsed() < CLAIM_TIME)
+                .is_some_and(|last| last.id != request.claim && last.made_at.elapsed() < CLAIM_TIME)
             {
                 return Err(refused(format!(
                     "another `cluster init`, `adopt` or `recover` has just claimed node {}: try again in {CLAIM_TIME:?}",
                     self.id()
                 )));
             }
-            *last_claim = Some((request.claim, Instant::now()));
+            *last_claim = Some(Claim {
+                id: request.claim,
+                made_at: Instant::now(),
+            });
             self.persist_incarnation().await?;
         }
         drop(last_claim);
@@ -162,7 +174,7 @@ impl Agent {
         Ok(description)
     }
 
-    /// Requests the [`Self::description`] of any node, including this one.
+    /// Calls [`Self::describe_and_claim`] on any node, including this one.
     pub(super) async fn describe_peer(
         &self,
         node: NodeId,
@@ -170,7 +182,7 @@ impl Agent {
         request: DescribeRequest,
     ) -> Result<Description, Status> {
         let described = if node == self.node.about.node {
-            self.description(request).await
+            self.describe_and_claim(request).await
         } else {
             let mut peer = self.peer_at(node, address.clone());
             peer.describe(request)
@@ -194,7 +206,7 @@ impl Agent {
     ///
     /// The search starts at the nodes in `pending` and at the request's addresses. It continues with the other members of each
     /// node's groups, unless that node is enrolled already.
-    pub(super) async fn find_nodes(
+    pub(super) async fn find_and_claim_nodes(
         &self,
         mut pending: Vec<(NodeId, PeerAddress)>,
         request: &AdoptRequest,
@@ -222,12 +234,16 @@ impl Agent {
                 .map(|(node, address)| self.describe_peer(node, address, describe))
                 .collect();
             for description in try_join_all(requests).await? {
-                let members = description.members.iter();
-                let members =
-                    members.filter(|(node, _)| self.records().read().node(**node).is_none());
-                let members =
-                    members.filter_map(|(node, text)| Some((NodeId::new(*node)?, address(text)?)));
-                pending.extend(members.filter(|_| description.directory_id == 0));
+                let is_enrolled = description.directory_id != 0;
+                if !is_enrolled {
+                    let members = description.members.iter();
+                    let unrecorded =
+                        members.filter(|(node, _)| self.records().read().node(**node).is_none());
+                    pending
+                        .extend(unrecorded.filter_map(|(node, text)| {
+                            Some((NodeId::new(*node)?, address(text)?))
+                        }));
+                }
                 descriptions.push(description);
             }
         }
@@ -245,11 +261,11 @@ impl Agent {
         descriptions: &[Description],
         is_dry_run: bool,
     ) -> Result<AdoptResponse, Status> {
-        let adoption = adoption::examine(&self.records().read(), descriptions);
-        if is_dry_run || adoption.obstacles.is_empty() {
-            return Ok(adoption);
+        let response = adoption::examine(&self.records().read(), descriptions);
+        if is_dry_run || response.obstacles.is_empty() {
+            return Ok(response);
         }
-        Err(refused(adoption.obstacles.join("; ")))
+        Err(refused(response.obstacles.join("; ")))
     }
 
     /// Waits briefly until the directory has a record of each adopted group. A group without a leader gets its record later.
@@ -264,34 +280,38 @@ impl Agent {
 
     /// Runs `cluster init`: creates the directory on this node, unless the node is enrolled already, and then runs an adoption.
     pub async fn init(&self, request: InitRequest) -> Result<AdoptResponse, Status> {
-        let mut adopt = AdoptRequest {
+        let mut adopt_request = AdoptRequest {
             raft_addresses: request.raft_addresses.clone(),
             is_dry_run: request.is_dry_run,
         };
         if self.is_enrolled() {
             // An `Order` is a request to the directory's leader.
-            let outcome = self.submit(Order::Adopt(adopt)).await?;
+            let outcome = self.submit(Order::Adopt(adopt_request)).await?;
             return Ok(outcome.adoption.unwrap_or_default());
         }
         // The nodes in `--join` are checked too. If they have a directory, this node must not create a second one.
         let join = self.node.gate.settings().join.iter();
-        adopt.raft_addresses.extend(join.map(ToString::to_string));
+        adopt_request
+            .raft_addresses
+            .extend(join.map(ToString::to_string));
         let own = (self.node.about.node, self.own_address(&request.host)?);
         // The incarnation is random, so it serves as this adoption's claim id.
         let claim = self.node.about.incarnation;
-        let descriptions = self.find_nodes(vec![own], &adopt, claim).await?;
-        let adoption = self.check_adoptable(&descriptions, request.is_dry_run)?;
+        let descriptions = self
+            .find_and_claim_nodes(vec![own], &adopt_request, claim)
+            .await?;
+        let response = self.check_adoptable(&descriptions, request.is_dry_run)?;
         let directory_id = rand::random();
-        let records = initial_records(directory_id, &request, self.id(), adoption.nodes.clone())?;
+        let records = initial_records(directory_id, &request, self.id(), response.nodes.clone())?;
         if request.is_dry_run {
-            return Ok(adoption);
+            return Ok(response);
         }
         self.enrol_in_new_directory(records).await?;
-        // The new leader sends the records to the adopted nodes. This empty adoption returns when those nodes have reported to
-        // the leader.
+        // The records already list the adopted nodes, so the following order adds none. It makes the directory's new leader send the
+        // records to those nodes, and returns when they have reported back.
         self.submit(Order::Adopt(AdoptRequest::default())).await?;
         self.await_group_records(&descriptions).await;
-        Ok(adoption)
+        Ok(response)
     }
 
     /// Creates a directory that has only this node, unless the node is enrolled.

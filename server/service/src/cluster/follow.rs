@@ -13,8 +13,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use multiraft_engine::types::{GroupId, NodeId};
+use multiraft_proto::cluster::ReportRequest;
 use multiraft_proto::cluster::submit_request::Order;
-use multiraft_proto::cluster::{ReportRequest, ReportResponse};
 use multiraft_server_cluster::internal::follow::{self, CONTACT_LIFETIME, Contact, GroupUpdate};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -22,12 +22,21 @@ use super::Agent;
 use super::adoption::with_missing_addresses;
 use crate::groups::records::now;
 
-/// The minimum and the maximum pause between two searches for a leader. The pause doubles after each failure.
-const SEARCH_PAUSES: [Duration; 2] = [Duration::from_millis(20), Duration::from_secs(1)];
+/// The first pause between two searches for the directory's leader. The pause doubles as long as no search succeeds.
+const MIN_SEARCH_PAUSE: Duration = Duration::from_millis(20);
+const MAX_SEARCH_PAUSE: Duration = Duration::from_secs(1);
 /// The minimum time between two reports with group updates. Updates within this time share one write to the directory.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);
 /// The smallest change of a group's size that is reported. The change must also exceed a tenth of that size.
 const MIN_REPORTED_SIZE_CHANGE: u64 = 64 << 10;
+
+/// What a peer's response to a report says about the directory's leader.
+struct LeaderInfo {
+    /// Whether the peer itself is the leader, and its records have the same history as the local copy.
+    is_from_leader: bool,
+    /// The node that the peer believes to be the leader.
+    named_leader: Option<NodeId>,
+}
 
 impl Agent {
     /// Queues an update about a group for the next report to the directory's leader.
@@ -67,8 +76,7 @@ impl Agent {
     }
 
     /// Sends a report, and applies the records in the response. Returns `None` if the call fails or times out.
-    /// The term in the returned response is 0 unless the peer is the directory's leader.
-    async fn exchange_report(&self, peer: NodeId, report: ReportRequest) -> Option<ReportResponse> {
+    async fn exchange_report(&self, peer: NodeId, report: ReportRequest) -> Option<LeaderInfo> {
         // An urgent report gets more time, because updating a copy that is far behind takes long. The connection's pings still
         // detect a dead peer.
         let time_limit = if report.is_urgent {
@@ -93,11 +101,13 @@ impl Agent {
         }
         // `Contact::of` returns a value only for a successful report to the leader.
         let contact = Contact::of(peer, &response, &self.records().read(), sent_at);
-        match contact {
-            Some(contact) => self.records().record_contact(contact),
-            None => response.term = 0,
+        if let Some(contact) = contact {
+            self.records().record_contact(contact);
         }
-        Some(response)
+        Some(LeaderInfo {
+            is_from_leader: contact.is_some(),
+            named_leader: NodeId::new(response.leader),
+        })
     }
 
     /// Finds the directory's leader.
@@ -116,19 +126,17 @@ impl Agent {
         };
         let peers = queried.iter().copied();
         let mut requests: FuturesUnordered<_> = peers.map(query).collect();
-        while let Some((peer, response)) = requests.next().await {
-            let response = response.unwrap_or_default();
-            if response.term != 0 {
+        while let Some((peer, info)) = requests.next().await {
+            let Some(info) = info else {
+                continue;
+            };
+            if info.is_from_leader {
                 return Some(peer);
             }
-            if let Some(named_leader) = NodeId::new(response.leader) {
+            if let Some(named_leader) = info.named_leader {
                 self.transfer_if_cut_off(peer, named_leader);
-                requests.extend(
-                    queried
-                        .insert(named_leader)
-                        .then_some(named_leader)
-                        .map(query),
-                );
+                let is_new = queried.insert(named_leader);
+                requests.extend(is_new.then_some(named_leader).map(query));
             }
         }
         None
@@ -136,8 +144,8 @@ impl Agent {
 
     /// Transfers leaderships to `peer` if this node is cut off from `directory_leader`, which `peer` still reaches.
     ///
-    /// Only the groups in which `peer` and `directory_leader` are both voters are transferred. While this node leads such a group,
-    /// it can neither replicate to `directory_leader` nor ask the directory to replace that voter.
+    /// Only the groups in which `peer` and `directory_leader` are both voters are transferred. As the leader of such a group, this node
+    /// can neither replicate to the voter on `directory_leader`, nor ask the directory to replace that voter.
     fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self
@@ -160,7 +168,7 @@ impl Agent {
     /// Keeps the local copy of the records current by long polling.
     /// The leader delays each response for up to a second. The steady sequence of reports also shows that this node is up.
     pub(super) async fn keep_records_current(self: Arc<Self>) {
-        let mut pause = SEARCH_PAUSES[0];
+        let mut pause = MIN_SEARCH_PAUSE;
         // Searches overlap, so that a search that waits for a hung peer does not delay the discovery of a new leader.
         let mut searches = FuturesUnordered::new();
         loop {
@@ -171,19 +179,20 @@ impl Agent {
                         return leader;
                     }
                 }
+                // All searches have failed. The timeout below starts the next one.
                 std::future::pending().await
             };
             let Ok(leader) = timeout(pause, found).await else {
-                pause = (2 * pause).min(SEARCH_PAUSES[1]);
+                pause = (2 * pause).min(MAX_SEARCH_PAUSE);
                 continue;
             };
             searches.clear();
-            pause = SEARCH_PAUSES[0];
-            let is_from_leader = |response: ReportResponse| response.term != 0;
+            pause = MIN_SEARCH_PAUSE;
+            // The long polls continue until one fails, or the node that responds is no longer the leader.
             while self
                 .exchange_report(leader, self.long_poll_report().await)
                 .await
-                .is_some_and(is_from_leader)
+                .is_some_and(|info| info.is_from_leader)
             {}
         }
     }
@@ -198,7 +207,7 @@ impl Agent {
         loop {
             drop(tokio::time::timeout_at(next_periodic_at, self.update_queued.notified()).await);
             sleep(MIN_REPORT_INTERVAL).await;
-            let groups = std::mem::take(&mut *self.outbox.lock());
+            let updates = std::mem::take(&mut *self.outbox.lock());
             let is_periodic = next_periodic_at <= Instant::now();
             if is_periodic {
                 next_periodic_at = Instant::now() + follow::UNFIT_REPORT_PERIOD;
@@ -210,6 +219,7 @@ impl Agent {
             // node therefore registers again.
             if is_periodic
                 && self.records().read().node(self.id()).is_none()
+                // No client has dialled this node here, so there is no host name to fall back on.
                 && let Ok(address) = self.own_address("")
             {
                 drop(
@@ -232,13 +242,13 @@ impl Agent {
             } else {
                 (HashMap::new(), Vec::new())
             };
-            if groups.is_empty() && group_bytes.is_empty() && unfit.is_empty() {
+            if updates.is_empty() && group_bytes.is_empty() && unfit.is_empty() {
                 continue;
             }
             let report = ReportRequest {
                 group_bytes: group_bytes.clone(),
                 unfit,
-                ..follow::with_updates(self.urgent_report().await, groups)
+                ..follow::with_updates(self.urgent_report().await, updates)
             };
             if self.exchange_report(leader, report).await.is_some() {
                 reported_sizes.extend(group_bytes);

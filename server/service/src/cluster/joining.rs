@@ -55,7 +55,7 @@ pub(crate) async fn contacts(settings: &NodeSettings) -> Vec<PeerAddress> {
 
 /// Sends a join request (`Question`) to all these addresses, and returns the first successful response.
 /// Among failures, a permanent refusal takes precedence.
-async fn ask(
+async fn ask_all(
     transport_config: &Config,
     addresses: &[PeerAddress],
     question: Question,
@@ -64,7 +64,7 @@ async fn ask(
         question: Some(question),
     };
     let question = question.encode_to_vec();
-    let ask = async |address: &PeerAddress| {
+    let ask_one = async |address: &PeerAddress| {
         let response = timeout(
             RESPONSE_TIMEOUT,
             inquire_at(transport_config.clone(), address, &question),
@@ -76,8 +76,9 @@ async fn ask(
                 Error::Cluster { .. } | Error::Secret(_) | Error::Banned(_) => {
                     (Code::InvalidArgument, error.to_string())
                 }
-                // This refusal is not permanent, because a node that has lost power counts as connected for some seconds.
-                // An address with this node's own port is not treated as a duplicate, because the node may have dialled itself.
+                // `Duplicate` means that a running node has this node's id. The refusal is not permanent: after a loss of power, this
+                // node's own former process counts as connected for some seconds. An address with this node's port is left to the
+                // next arm, because the node may have dialled itself.
                 Error::Duplicate(node) if address.port != transport_config.port => (
                     Code::Aborted,
                     format!(
@@ -97,7 +98,7 @@ async fn ask(
             )),
         }
     };
-    let mut requests: FuturesUnordered<_> = addresses.iter().map(ask).collect();
+    let mut requests: FuturesUnordered<_> = addresses.iter().map(ask_one).collect();
     let mut failures = Vec::new();
     while let Some(response) = requests.next().await {
         match response {
@@ -113,9 +114,10 @@ async fn ask(
     Err(failure.unwrap_or_else(|| Status::invalid_argument("--join names no node")))
 }
 
-/// Asks the cluster for an unused node id for this machine's empty disk. `config.node` holds the number of the seat.
+/// Asks the cluster for an unused node id for this machine's empty disk. The machine has no id yet, so `config.node` holds the
+/// number of its seat.
 pub(crate) async fn id_for_seat(config: &Config, settings: &NodeSettings) -> Result<u32, Status> {
-    let response = ask(
+    let response = ask_all(
         config,
         &contacts(settings).await,
         Question::Seat(config.node.get()),
@@ -147,18 +149,18 @@ impl Agent {
             &contacts(self.node.gate.settings()).await,
         );
         let peers = addresses.clone();
-        let host =
+        let local_ip =
             tokio::task::spawn_blocking(move || peers.iter().find_map(local_ip_towards)).await;
-        let address = self.own_address(&host.ok().flatten().unwrap_or_default())?;
+        let address = self.own_address(&local_ip.ok().flatten().unwrap_or_default())?;
         // This node already has groups if `events`, which tracks the local replicas, is not empty.
         if !self.node.events.is_empty() {
-            return ask(config, addresses, Question::Adopt(address.to_string()))
+            return ask_all(config, addresses, Question::Adopt(address.to_string()))
                 .await
                 .map(drop);
         }
         self.persist_incarnation().await?;
         let question = Question::Enrol(with_missing_addresses(self.own_record(), &address));
-        let response = ask(config, addresses, question).await?;
+        let response = ask_all(config, addresses, question).await?;
         let _enrolling = self.enrolling.lock().await;
         self.enrol(response.records.unwrap_or_default()).await
     }

@@ -3,7 +3,7 @@
 //! Every node reports to the leader, and receives a copy of the directory's records in return. The leader changes the records in
 //! periodic planning rounds, and when an operator or a node sends it a request ([`Order`]).
 //!
-//! The state machine [`leader::Leader`] makes the decisions. This file supplies its clocks, network calls and writes.
+//! The *core* (`LeaderCore`) makes the decisions, and does no I/O. This file's `Leader` supplies its clocks, network calls and writes.
 //! The node's `Agent`, which is its client of the directory, runs `lead_when_elected` as a task.
 
 use std::convert::Infallible;
@@ -19,7 +19,7 @@ use multiraft_proto::cluster::{
     SurveyResponse,
 };
 use multiraft_server_cluster::internal::leader::{
-    self, Input, Limits, MAX_COMPARE_INTERVAL, Next, ROUND_PERIOD, View,
+    Input, Leader as LeaderCore, Limits, MAX_COMPARE_INTERVAL, Next, ROUND_PERIOD, View,
 };
 use multiraft_server_cluster::internal::leading::{self, Completion};
 use multiraft_server_cluster::{list, position};
@@ -45,8 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub(super) struct Leader {
     agent: Arc<Agent>,
     group: GroupId,
-    /// The state machine that makes the decisions.
-    core: Mutex<leader::Leader>,
+    core: Mutex<LeaderCore>,
     /// Locked from the decision on a change until the change is applied.
     storage: tokio::sync::Mutex<Storage>,
     /// Starts the next planning round early.
@@ -54,11 +53,13 @@ pub(super) struct Leader {
 }
 
 /// Removes the leader from the agent when it is dropped, even on cancellation. That breaks the reference cycle between the two.
-struct LeadershipGuard<'a>(&'a Agent);
+struct LeadershipGuard<'a> {
+    agent: &'a Agent,
+}
 
 impl Drop for LeadershipGuard<'_> {
     fn drop(&mut self) {
-        self.0.leading.lock().take();
+        self.agent.leading.lock().take();
     }
 }
 
@@ -77,13 +78,13 @@ impl Agent {
                 match Leader::begin(&self, group, term).await {
                     Ok(leader) => {
                         tracing::info!(%term, "this node leads the directory");
-                        let _guard = LeadershipGuard(&self);
+                        let _guard = LeadershipGuard { agent: &self };
                         *self.leading.lock() = Some(Arc::clone(&leader));
                         tokio::select! {
                             Err(status) = leader.run_rounds() => {
                                 tracing::info!(cause = status.message(), "this node stops leading the directory");
                             }
-                            () = leader.keep_comparing_records() => {}
+                            () = leader.keep_syncing_records() => {}
                         }
                     }
                     Err(status) => {
@@ -101,14 +102,14 @@ impl Leader {
     /// Blocks the writes of earlier leaders, and loads the records from the directory's group.
     async fn begin(agent: &Arc<Agent>, group: GroupId, term: Term) -> Result<Arc<Self>, Status> {
         let storage = Storage::take_over(Arc::clone(&agent.node.host), group).await?;
-        // The state machine starts from two versions of the records: the one stored in the directory's group, and this node's copy.
+        // The core starts from two sets of records: those that the directory's Raft log has committed (`log`), and this node's `copy`.
         let log = storage.read().await?;
         let copy = agent.all_records();
         let leader = Arc::new(Self {
             agent: Arc::clone(agent),
             group,
             // The random number tags this leader's writes, so that divergent histories can be detected.
-            core: leader::Leader::new((group, term), rand::random(), Limits::default()).into(),
+            core: LeaderCore::new((group, term), rand::random(), Limits::default()).into(),
             storage: storage.into(),
             round_requested: Notify::new(),
         });
@@ -116,10 +117,10 @@ impl Leader {
         Ok(leader)
     }
 
-    /// Returns what the state machine needs to know for a step: the leadership, the version of the local records, and the clocks.
+    /// Returns what the core needs to know for a step: the leadership, the version of the local records, and the clocks.
     ///
-    /// A step must take its view before it locks `core`. Records that are read later could be newer than the state machine, and
-    /// would then seem to be ahead of the directory's log.
+    /// A step must take its view before it locks `core`. If the local copy were read later, it could be newer than the core's
+    /// records, and would then seem to be ahead of the directory's log.
     fn view(&self) -> Result<View, Status> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
@@ -130,26 +131,26 @@ impl Leader {
         })
     }
 
-    /// Returns the leader's term. Fails if this node knows that it no longer leads.
-    fn check_leadership(&self) -> Result<Term, Status> {
+    /// Returns the leader's term. Fails if this node knows that it no longer leads. The check is local, and asks no other node.
+    fn check_leadership_locally(&self) -> Result<Term, Status> {
         self.view().and_then(|view| self.core.lock().check(&view))
     }
 
-    /// As [`Self::confirm_leadership`], but requests a read index only after a pause of the process. Another leader may have been
-    /// elected during that pause.
+    /// Checks the leadership locally, and returns the term. After a pause of the process it confirms the leadership with a quorum,
+    /// because another leader may have been elected during that pause.
     async fn confirm_if_paused(&self) -> Result<Term, Status> {
         if self.core.lock().was_paused(now()) {
-            return self.confirm_leadership().await;
+            return self.confirm_with_quorum().await;
         }
-        self.check_leadership()
+        self.check_leadership_locally()
     }
 
     /// Confirms the leadership with a read index, and returns the term.
-    async fn confirm_leadership(&self) -> Result<Term, Status> {
+    async fn confirm_with_quorum(&self) -> Result<Term, Status> {
         let host = &self.agent.node.host;
         let confirmed = host.read_index_within(self.group, READ_TIMEOUT).await;
         confirmed.map_err(|_| no_leader())?;
-        self.check_leadership()
+        self.check_leadership_locally()
     }
 
     /// Runs planning rounds until the leadership ends, and returns the cause.
@@ -157,19 +158,19 @@ impl Leader {
         loop {
             let round = Input::Round(now());
             self.confirm_if_paused().await?;
-            self.write(round).await?;
+            self.decide_and_write(round).await?;
             drop(timeout(ROUND_PERIOD, self.round_requested.notified()).await);
         }
     }
 
-    /// Passes an input to the state machine, and writes the resulting change. The work continues if the caller is cancelled.
-    async fn write(self: &Arc<Self>, input: Input) -> Result<Changed, Status> {
+    /// Calls `run_steps` in a task of its own, so that the work continues if the caller is cancelled.
+    async fn decide_and_write(self: &Arc<Self>, input: Input) -> Result<Changed, Status> {
         let this = Arc::clone(self);
         let writing = tokio::spawn(async move { this.run_steps(input).await });
         writing.await.unwrap_or_else(|_| Err(no_leader()))
     }
 
-    /// Steps the state machine, and writes each batch of records that it asks for, until it is done with the input.
+    /// Steps the core, and writes each batch of records that it asks for, until it is done with the input.
     async fn run_steps(&self, mut input: Input) -> Result<Changed, Status> {
         let storage = self.storage.lock().await;
         loop {
@@ -188,7 +189,7 @@ impl Leader {
 
     /// Handles a node's report, and waits until there are newer records for the node or [`LONG_POLL_TIME`] has passed.
     /// Returns the leader's term, or 0 if the leadership has ended.
-    pub async fn take_report(&self, report: ReportRequest) -> u64 {
+    pub async fn serve_report(&self, report: ReportRequest) -> u64 {
         // `position` returns the version of the records.
         let (senders_version, is_urgent) =
             (position(&report.copy.unwrap_or_default()), report.is_urgent);
@@ -212,15 +213,15 @@ impl Leader {
         self.core.lock().directory().survey(self.agent.id())
     }
 
-    /// Runs [`Self::compare_records`] for these nodes concurrently, each with a timeout.
-    async fn compare_with_all(&self, nodes: Vec<NodeId>) {
-        let compare_records = |node| timeout(MAX_COMPARE_INTERVAL, self.compare_records(node));
-        join_all(nodes.into_iter().map(compare_records)).await;
+    /// Runs [`Self::sync_records_with`] for these nodes concurrently, each with a timeout.
+    async fn sync_records_with_all(&self, nodes: Vec<NodeId>) {
+        let sync = |node| timeout(MAX_COMPARE_INTERVAL, self.sync_records_with(node));
+        join_all(nodes.into_iter().map(sync)).await;
     }
 
     /// Compares a node's copy of the records with the local one. Newer records are applied here, and a node that is behind gets
     /// all records. That is also how a newly added node learns that it belongs to the directory.
-    async fn compare_records(&self, node: NodeId) -> Result<(), Status> {
+    async fn sync_records_with(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
         let response = match agent.report_to(node, agent.urgent_report().await).await {
             // The node does not belong to this directory yet, so it counts as having no records.
@@ -236,11 +237,11 @@ impl Leader {
         Ok(())
     }
 
-    /// Periodically compares records with the nodes that send no reports. Never returns.
-    async fn keep_comparing_records(&self) {
+    /// Periodically synchronises the records with the nodes that send no reports. Never returns.
+    async fn keep_syncing_records(&self) {
         loop {
             let (nodes, interval) = self.core.lock().next_comparison(self.agent.node.about.node);
-            self.compare_with_all(nodes).await;
+            self.sync_records_with_all(nodes).await;
             sleep(interval).await;
         }
     }
@@ -248,7 +249,7 @@ impl Leader {
     /// Carries out an order, and returns its outcome.
     pub async fn execute(self: Arc<Self>, order: Order) -> Result<Outcome, Status> {
         // Without this read index, a deposed leader would respond from stale records.
-        self.confirm_leadership().await?;
+        self.confirm_with_quorum().await?;
         // Some orders depend on the nodes' health, which a new leader learns only from their reports.
         if leading::needs_reports(&order) {
             self.await_reports().await;
@@ -259,8 +260,8 @@ impl Leader {
         }
         let mut outcome = Outcome::default();
         let mut changed = match order {
-            // A barrier is an empty read, which tells its sender the current version of the records. It needs only the leadership
-            // check above.
+            // A barrier is an empty read. It needs only the leadership check above, and the version of the records that every
+            // outcome gets below.
             Order::Barrier(_) => Changed::default(),
             Order::Survey(_) => {
                 outcome.survey = Some(self.survey());
@@ -294,14 +295,17 @@ impl Leader {
     /// Waits for the first report of each node that may still send one. Otherwise the leader would place no new replicas on
     /// healthy nodes that have not reported yet.
     async fn await_reports(&self) {
-        while self.check_leadership().is_ok() && self.core.lock().directory().awaits_reports() {
+        while self.check_leadership_locally().is_ok()
+            && self.core.lock().directory().awaits_reports()
+        {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Passes an order to the state machine, and writes the resulting change.
+    /// Passes an order to the core, and writes the resulting change.
     async fn write_order(self: &Arc<Self>, order: &Order) -> Result<Changed, Status> {
-        self.write(Input::Order(order.clone().into())).await
+        self.decide_and_write(Input::Order(order.clone().into()))
+            .await
     }
 
     /// Waits until each changed group has logged its fence. A fence is a log entry after which the group refuses requests for its
@@ -312,13 +316,13 @@ impl Leader {
         let records = self.agent.records();
         for group in &mut changed.groups {
             let id = GroupId(group.group_id);
-            let has_ended = || {
+            let is_done_or_failed = || {
                 matches!(
                     leading::completion(&records.read(), order, id),
                     Ok(Completion::Done(_)) | Err(_)
                 )
             };
-            drop(timeout(FENCE_TIMEOUT, self.agent.wait_until(has_ended)).await);
+            drop(timeout(FENCE_TIMEOUT, self.agent.wait_until(is_done_or_failed)).await);
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
                 // The fence is not logged yet, but it only gives the group a name or lets it serve again. A warning is enough.
@@ -387,18 +391,28 @@ impl Leader {
 
     /// Adds running nodes that already have groups to the directory, and waits for the records of those groups.
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
-        // `find_nodes` reserves ("claims") each node under this id for a few seconds, so that no other directory adds it concurrently.
+        // Each node is reserved ("claimed") under this id for a few seconds, so that no other directory adds it concurrently.
         let claim = self.core.lock().directory().cluster().directory_id;
-        let descriptions = self.agent.find_nodes(Vec::new(), &request, claim).await?;
+        let descriptions = self
+            .agent
+            .find_and_claim_nodes(Vec::new(), &request, claim)
+            .await?;
         let adoption = self
             .agent
             .check_adoptable(&descriptions, request.is_dry_run)?;
         if !request.is_dry_run {
-            self.write(Input::Enrol(adoption.nodes.clone())).await?;
+            self.decide_and_write(Input::Enrol(adoption.nodes.clone()))
+                .await?;
             let own = self.agent.node.about.node;
-            // The new nodes send no reports until they have the records, which the comparison sends them.
+            // The new nodes send no reports until they have the records, which this synchronisation sends them.
             let unreported_nodes = leading::nodes_to_compare(self.core.lock().directory(), own);
-            drop(timeout(PROPAGATION_TIMEOUT, self.compare_with_all(unreported_nodes)).await);
+            drop(
+                timeout(
+                    PROPAGATION_TIMEOUT,
+                    self.sync_records_with_all(unreported_nodes),
+                )
+                .await,
+            );
             self.await_reports().await;
             self.agent.await_group_records(&descriptions).await;
         }

@@ -1,6 +1,7 @@
 //! HTTP/2 connections to peers. Each runs through a tunnel, which is a byte stream on the peer's Raft port.
 //!
-//! Each peer has one connection for each kind of traffic ([`Lane`]). A connection is opened on first use.
+//! Each peer has one connection for each kind of traffic ([`Lane`]). A connection is opened ("dialled") on first use. A `Link` holds
+//! the state of one lane to one peer, across all its dials. `Links` holds all of them.
 //!
 //! The node uses these connections to forward clients' calls to other nodes, and for its own calls to the directory (the Raft group
 //! that stores the cluster's metadata).
@@ -67,9 +68,9 @@ type PeerLane = (NodeId, Lane);
 
 /// Why a forwarded call has no response.
 pub(crate) enum CallFailure {
-    /// The peer has not received the call.
+    /// The call can be sent elsewhere: the peer has not received it, or it is safe to repeat and its connection has failed.
     NotSent,
-    /// The peer may only be slow: a dial or a ping is overdue. The call has not been sent, or is one that the caller may repeat.
+    /// A dial or a ping is overdue, although the peer may only be slow. The call has not been sent, or is safe to repeat.
     Overdue,
     /// The call was sent and has no response, so it may have taken effect.
     Lost,
@@ -80,19 +81,19 @@ pub(crate) enum CallFailure {
 pub(crate) struct Links {
     transport: Arc<TcpTransport>,
     election_time: Duration,
-    by_peer: Arc<Mutex<BTreeMap<PeerLane, SharedLink>>>,
+    by_peer: Arc<Mutex<BTreeMap<PeerLane, Link>>>,
 }
 
-/// The connection of one lane to one peer, which all calls on that lane share.
+/// The state of one lane to one peer. Clones share that state.
 #[derive(Clone, Default)]
-struct SharedLink {
+struct Link {
     /// Locked during a dial.
-    link: Arc<tokio::sync::Mutex<Link>>,
+    state: Arc<tokio::sync::Mutex<DialState>>,
     /// Whether the last dial has failed, or a dial or a ping is overdue.
     is_down: watch::Sender<bool>,
 }
 
-/// An open tunnel.
+/// A handle to a link's open connection, which sends one call.
 pub(crate) struct Connection {
     sender: SendRequest<Body>,
     is_down: watch::Sender<bool>,
@@ -118,14 +119,14 @@ impl Connection {
         let mut is_down = self.is_down.subscribe();
         tokio::select! {
             biased;
-            // A lost call counts as not sent, because the caller may repeat it.
+            // The call is safe to repeat, so the caller need not know whether it was sent.
             outcome = self.call(request) => outcome.map_err(|_| CallFailure::NotSent),
             _ = is_down.wait_for(|is_down| *is_down) => Err(CallFailure::Overdue),
         }
     }
 }
 
-/// Adapts the control lane to one peer for a generated gRPC client.
+/// The transport of a generated gRPC client. It sends the client's calls to one peer on the control lane.
 pub(crate) struct Channel {
     links: Links,
     peer: NodeId,
@@ -148,7 +149,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
             *request.uri_mut() =
                 uri.map_err(|_| Status::internal("the path of a call is malformed"))?;
             let key = (peer, Lane::Control);
-            let outcome = match links.open(key, links.link(key), &address).await {
+            let outcome = match links.reuse_or_dial(key, links.link(key), &address).await {
                 Some(connection) => connection.call(request.map(Body::new)).await,
                 None => Err(CallFailure::NotSent),
             };
@@ -159,7 +160,7 @@ impl Service<Request<tonic::body::Body>> for Channel {
 
 /// The result of the last dial.
 #[derive(Default)]
-enum Link {
+enum DialState {
     #[default]
     Unused,
     Open(SendRequest<Body>),
@@ -186,57 +187,59 @@ impl Links {
     /// Whether a peer counts as down on the lane `Calls` or `Streams`. Such a peer is also dialled again in the background. Forwarded
     /// calls avoid that peer, so nothing else would detect that it is back.
     pub fn is_down(&self, peer: NodeId, address: &PeerAddress) -> bool {
-        let (links, mut is_down) = (self.by_peer.lock(), false);
-        let lanes = links.range((peer, Lane::Calls)..=(peer, Lane::Streams));
-        for (&key, shared) in lanes.filter(|(_, shared)| *shared.is_down.borrow()) {
-            is_down = true;
-            let needs_dial = shared.link.try_lock().is_ok_and(|link| match &*link {
-                Link::Unused => true,
-                Link::Open(sender) => sender.is_closed(),
-                Link::Failed(at) => at.elapsed() >= DIAL_PAUSE,
+        let (by_peer, mut is_any_down) = (self.by_peer.lock(), false);
+        let lanes = by_peer.range((peer, Lane::Calls)..=(peer, Lane::Streams));
+        for (&key, link) in lanes.filter(|(_, link)| *link.is_down.borrow()) {
+            is_any_down = true;
+            // A locked state means that a dial is already running.
+            let needs_dial = link.state.try_lock().is_ok_and(|state| match &*state {
+                DialState::Unused => true,
+                DialState::Open(sender) => sender.is_closed(),
+                DialState::Failed(at) => at.elapsed() >= DIAL_PAUSE,
             });
             if needs_dial {
-                let (links, shared, address) = (self.clone(), shared.clone(), address.clone());
-                tokio::spawn(async move { links.open(key, shared, &address).await });
+                let (links, link, address) = (self.clone(), link.clone(), address.clone());
+                tokio::spawn(async move { links.reuse_or_dial(key, link, &address).await });
             }
         }
-        is_down
+        is_any_down
     }
 
-    /// Returns a tunnel for a forwarded call. It does not wait for a peer that counts as down.
+    /// Returns a connection for a forwarded call. It does not wait for a peer that counts as down.
     pub async fn connect(
         &self,
         key: PeerLane,
         address: &PeerAddress,
     ) -> Result<Connection, CallFailure> {
-        let shared = self.link(key);
-        let mut is_down = shared.is_down.subscribe();
+        let link = self.link(key);
+        let mut is_down = link.is_down.subscribe();
         let connection = tokio::select! {
             biased;
-            opened = self.open(key, shared, address) => opened.ok_or(CallFailure::NotSent)?,
+            opened = self.reuse_or_dial(key, link, address) => opened.ok_or(CallFailure::NotSent)?,
             _ = is_down.wait_for(|is_down| *is_down) => return Err(CallFailure::Overdue),
         };
+        // An open connection is refused too, if its peer has stopped responding.
         let is_overdue = *is_down.borrow();
         (!is_overdue)
             .then_some(connection)
             .ok_or(CallFailure::Overdue)
     }
 
-    fn link(&self, key: PeerLane) -> SharedLink {
+    fn link(&self, key: PeerLane) -> Link {
         self.by_peer.lock().entry(key).or_default().clone()
     }
 
     /// Returns the open connection, or dials a new one. Returns `None` if the dial fails, or if another dial has just failed.
-    async fn open(
+    async fn reuse_or_dial(
         &self,
         key @ (peer, lane): PeerLane,
-        shared: SharedLink,
+        link: Link,
         address: &PeerAddress,
     ) -> Option<Connection> {
-        let (SharedLink { link, is_down }, requested_at) = (shared, Instant::now());
-        let mut link = link.lock_owned().await;
-        match &*link {
-            Link::Open(sender) if !sender.is_closed() => {
+        let (Link { state, is_down }, requested_at) = (link, Instant::now());
+        let mut state = state.lock_owned().await;
+        match &*state {
+            DialState::Open(sender) if !sender.is_closed() => {
                 return Some(Connection {
                     sender: sender.clone(),
                     is_down,
@@ -244,12 +247,12 @@ impl Links {
             }
             // Either a dial has failed while this call waited for the lock, or the pause after a failure has not ended. The control
             // lane ignores that pause.
-            Link::Failed(at)
+            DialState::Failed(at)
                 if *at > requested_at || (lane != Lane::Control && at.elapsed() < DIAL_PAUSE) =>
             {
                 return None;
             }
-            Link::Unused | Link::Open(_) | Link::Failed(_) => {}
+            DialState::Unused | DialState::Open(_) | DialState::Failed(_) => {}
         }
         let (links, address) = (self.clone(), address.clone());
         // The dial runs in its own task, because calls share it and it must outlive a cancelled call.
@@ -267,8 +270,8 @@ impl Links {
                 tracing::debug!(%peer, %address, error, "no tunnel to this peer can be opened");
             });
             let sender = sender.ok();
-            let open = sender.clone().map(Link::Open);
-            *link = open.unwrap_or_else(|| Link::Failed(Instant::now()));
+            let open = sender.clone().map(DialState::Open);
+            *state = open.unwrap_or_else(|| DialState::Failed(Instant::now()));
             is_down.send_replace(sender.is_none());
             Some(Connection {
                 sender: sender?,

@@ -47,6 +47,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+use self::adoption::Claim;
 use self::leader::Leader;
 use self::links::Links;
 use crate::groups::records::{LocalRecords, now};
@@ -64,7 +65,7 @@ pub(crate) struct Agent {
     node: NodeParts,
     /// The connections to other nodes.
     pub links: Links,
-    /// Finds the group ids that the directory has assigned, but has forgotten because all disks were reset to older copies.
+    /// Finds the group ids that must not be assigned again. The directory forgets its latest ids if all disks are reset to older copies.
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
@@ -81,9 +82,8 @@ pub(crate) struct Agent {
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
     ///
-    /// An adoption (the joint enrolment of nodes that already share groups) or a recovery of the directory first reserves ("claims")
-    /// each node, so that no concurrent adoption or recovery can use it. The value is the id and the time of the last claim on this node.
-    enrolling: tokio::sync::Mutex<Option<(u64, Instant)>>,
+    /// The mutex also guards the last claim on this node. A claim reserves the node for one procedure that enrols several nodes at once.
+    enrolling: tokio::sync::Mutex<Option<Claim>>,
 }
 
 /// Returns the error of a node without a directory.
@@ -162,6 +162,11 @@ impl Agent {
         self.records().cluster().ok_or_else(not_enrolled)
     }
 
+    /// Fails if the node is not enrolled.
+    fn check_enrolled(&self) -> Result<(), Status> {
+        self.cluster().map(drop)
+    }
+
     fn id(&self) -> u32 {
         self.node.about.node.get()
     }
@@ -171,7 +176,7 @@ impl Agent {
         let about = &self.node.about;
         NodeRecord {
             node_id: self.id(),
-            // The incarnation is the random id of the node's data directory.
+            // The incarnation is the random id of the node's disk.
             incarnation: about.incarnation,
             raft_address: dialable(&about.raft_address),
             api_address: about.api_address.clone(),
@@ -219,7 +224,7 @@ impl Agent {
 
     /// Sends an order to the directory's leader. Returns when the local copy contains the result.
     pub async fn submit(&self, order: Order) -> Result<Outcome, Status> {
-        self.cluster()?;
+        self.check_enrolled()?;
         let (order, started_at) = (SubmitRequest { order: Some(order) }, Instant::now());
         let outcome = loop {
             let submitted = match self.records().current_leader() {
@@ -237,8 +242,8 @@ impl Agent {
             }
         };
         // `position` returns the version of the records. The local copy must reach the version that contains the order's changes.
-        let result_position = outcome.changed.as_ref().and_then(|changed| changed.cluster);
-        let result_position = position(&result_position.unwrap_or_default());
+        let cluster_after_order = outcome.changed.as_ref().and_then(|changed| changed.cluster);
+        let result_position = position(&cluster_after_order.unwrap_or_default());
         let has_result = || {
             self.cluster()
                 .is_ok_and(|own| position(&own) >= result_position)
@@ -250,8 +255,8 @@ impl Agent {
     }
 
     /// As [`Self::submit`], for a read-only order. Fails at once if the directory's leader has not responded for a long time.
-    async fn read(&self, order: Order) -> Result<Outcome, Status> {
-        self.cluster()?;
+    async fn submit_read(&self, order: Order) -> Result<Outcome, Status> {
+        self.check_enrolled()?;
         if self
             .contact_age()
             .is_some_and(|age| age > 2 * CONTACT_LIFETIME)
@@ -275,15 +280,18 @@ impl Agent {
             return result.clone();
         }
         let started_at = Instant::now();
-        let result = self.read(Order::Barrier(SurveyRequest {})).await.map(drop);
+        let result = self
+            .submit_read(Order::Barrier(SurveyRequest {}))
+            .await
+            .map(drop);
         *last_barrier = Some((started_at, result.clone()));
         result
     }
 
     /// Returns the cluster's state from the directory's leader, or from the local copy if the leader does not respond.
     pub async fn survey(&self) -> Result<SurveyResponse, Status> {
-        self.cluster()?;
-        let outcome = self.read(Order::Survey(SurveyRequest {})).await;
+        self.check_enrolled()?;
+        let outcome = self.submit_read(Order::Survey(SurveyRequest {})).await;
         let survey = outcome.ok().and_then(|outcome| outcome.survey);
         Ok(survey.unwrap_or_else(|| self.records().read().survey()))
     }

@@ -45,7 +45,7 @@ impl Agent {
     }
 
     /// Exports a replica. Returns when its data, if it has any, is durable in a file.
-    pub(super) async fn export_outcast(&self, group: GroupId) -> Result<(), StdError> {
+    pub(super) async fn export_replica(&self, group: GroupId) -> Result<(), StdError> {
         let (_guard, host) = (self.exporting.lock().await, &self.node.host);
         let status = host.status(&[group]).await.pop().ok_or("no replica")?;
         // A witness stores no data.
@@ -53,7 +53,7 @@ impl Agent {
             return Ok(());
         }
         let (machine, dir) = (Arc::clone(host.machine()), self.export_dir());
-        // A conflict means that the replica's log has diverged from a peer's. Only an operator may delete such an export.
+        // Only an outcast's export expires, and only if its log has not diverged from a peer's (`Withdrawal::Conflict`).
         let expires = host.supervision().is_outcast(group)
             && status.failure != Some(Withdrawal::Conflict.error());
         let (suffix, until) = if expires {
@@ -89,28 +89,29 @@ impl Agent {
         spawn_blocking(export).await?
     }
 
-    /// Exports and then discards the stopped replicas that the engine keeps only for an export. Never returns.
-    /// A replica is not discarded as long as its export fails.
+    /// Exports the replicas that the engine has stopped for an export. Never returns.
+    ///
+    /// After the export, the engine deletes such a replica or lets it follow its group again. It does neither while the export fails.
     pub(super) async fn export_stopped_replicas(self: Arc<Self>) {
         let host = &self.node.host;
-        // `exported` has the replicas that were exported in the previous pass. `failed` has those whose failure was already logged.
-        let (mut exported, mut failed) = (BTreeSet::new(), BTreeSet::new());
+        // `just_exported` has the replicas that were exported in the previous pass. `warned` has those whose failure was already logged.
+        let (mut just_exported, mut warned) = (BTreeSet::new(), BTreeSet::new());
         loop {
-            let unexported = host.supervision().pending_exports();
-            exported.retain(|group| unexported.binary_search(group).is_ok());
-            failed.retain(|group| unexported.binary_search(group).is_ok());
+            let pending = host.supervision().pending_exports();
+            just_exported.retain(|group| pending.binary_search(group).is_ok());
+            warned.retain(|group| pending.binary_search(group).is_ok());
             // The pause also gives the replicas time to apply their last entries.
             tokio::time::sleep(EXPORT_PERIOD).await;
-            for group in unexported {
-                if exported.remove(&group) {
-                    continue; // the engine discards the replica at its next tick
+            for group in pending {
+                if just_exported.remove(&group) {
+                    continue; // the replica stays pending until the engine's next tick, and needs no second export
                 }
-                match self.export_outcast(group).await {
+                match self.export_replica(group).await {
                     Ok(()) => {
-                        exported.insert(group);
+                        just_exported.insert(group);
                         host.discard_exported(group);
                     }
-                    Err(error) if failed.insert(group) => {
+                    Err(error) if warned.insert(group) => {
                         tracing::warn!(%group, error, "a replica is not discarded, because its export has failed");
                     }
                     // The failure of this group was logged before.

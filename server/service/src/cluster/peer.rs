@@ -99,7 +99,7 @@ impl Peer for Agent {
         }
         // Term 0 tells the sender that this node is not the leader.
         let term = match self.leader() {
-            Some(leader) => leader.take_report(report).await,
+            Some(leader) => leader.serve_report(report).await,
             None => 0,
         };
         let records = self.records();
@@ -130,7 +130,7 @@ impl Peer for Agent {
         &self,
         request: Request<DescribeRequest>,
     ) -> Result<Response<Description>, Status> {
-        self.description(request.into_inner())
+        self.describe_and_claim(request.into_inner())
             .await
             .map(Response::new)
     }

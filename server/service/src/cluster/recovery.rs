@@ -22,8 +22,9 @@ use tonic::{Code, Status};
 use super::adoption::NO_CLAIM;
 use super::{Agent, RETRY_PAUSE};
 
-/// How long a recovery is retried while the directory refuses it. The directory counts a failed node as up for 3 s.
-const REFUSAL_TIME: Duration = Duration::from_secs(4);
+/// How long `check_recovery` keeps asking a directory that refuses. The directory counts a node as up for 3 s after its failure, and
+/// may refuse during that time.
+const REFUSAL_RETRY_TIME: Duration = Duration::from_secs(4);
 /// How long the other nodes may take to report whether they reach the directory's leader.
 const PROBE_TIME: Duration = Duration::from_secs(2);
 
@@ -33,13 +34,13 @@ impl Agent {
     /// `survivors` has the ids of the nodes that stay in the group.
     pub async fn check_recovery(&self, group: GroupId, survivors: Vec<u32>) -> Result<(), Status> {
         // `Sighting` is the message that describes a group. Here it only carries the group's id and its survivors.
-        let (mut proposal, started_at) = (Sighting::default(), Instant::now());
-        (proposal.group_id, proposal.nodes) = (group.0, survivors);
+        let (mut planned_group, started_at) = (Sighting::default(), Instant::now());
+        (planned_group.group_id, planned_group.nodes) = (group.0, survivors);
         // The directory is asked only about a group for which it has a record.
         while record_of(&self.records().read(), group, self.node.about.node).is_some()
-            && let Some(status) = self.reason_to_refuse(&proposal).await
+            && let Some(status) = self.reason_to_refuse(&planned_group).await
         {
-            if started_at.elapsed() > REFUSAL_TIME {
+            if started_at.elapsed() > REFUSAL_RETRY_TIME {
                 return Err(status);
             }
             sleep(RETRY_PAUSE).await;
@@ -51,22 +52,26 @@ impl Agent {
     ///
     /// The recovery is also refused if other nodes reach the directory's leader and this node does not. The group may then still
     /// have a quorum, from which this node is merely cut off.
-    async fn reason_to_refuse(&self, proposal: &Sighting) -> Option<Status> {
-        let status = self
-            .read(Order::CheckRecovery(proposal.clone()))
-            .await
-            .err()?;
+    async fn reason_to_refuse(&self, planned_group: &Sighting) -> Option<Status> {
+        let order = Order::CheckRecovery(planned_group.clone());
+        let Err(status) = self.submit_read(order).await else {
+            return None;
+        };
+        // `FailedPrecondition` is a refusal, and `Unavailable` is handled below. Other errors do not prevent the recovery.
         if status.code() != Code::Unavailable {
             return (status.code() == Code::FailedPrecondition).then_some(status);
         }
         // This node cannot reach the directory's leader, so it asks the other nodes whether they can.
         let nodes: Vec<_> = self.records().read().nodes().cloned().collect();
         let others = nodes.iter().filter(|node| node.node_id != self.id());
-        let descriptions =
-            join_all(others.map(|node| timeout(PROBE_TIME, self.fetch_records(node, NO_CLAIM))))
-                .await;
+        let descriptions = join_all(
+            others.map(|node| timeout(PROBE_TIME, self.describe_with_records(node, NO_CLAIM))),
+        )
+        .await;
         // Nodes that have timed out or failed are ignored.
-        let mut descriptions = descriptions.into_iter().flatten().flatten();
+        let mut descriptions = descriptions
+            .into_iter()
+            .filter_map(Result::unwrap_or_default);
         descriptions.any(|description| description.hears_leader).then(|| {
             refused("other nodes hear the directory's leader, and this node does not: repair the network")
         })
@@ -74,8 +79,7 @@ impl Agent {
 
     /// Recovers the directory: creates it again on this node, with a higher generation number.
     pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
-        // This fails if the node belongs to no directory.
-        self.cluster()?;
+        self.check_enrolled()?;
         // A barrier is an empty request, which succeeds only if the directory has a leader.
         if self.submit(Order::Barrier(SurveyRequest {})).await.is_ok() {
             return Err(refused("the directory has a leader, and needs no recovery"));
@@ -85,7 +89,7 @@ impl Agent {
         let claim = self.node.about.incarnation;
         let wants_records = true;
         let own = self
-            .description(DescribeRequest {
+            .describe_and_claim(DescribeRequest {
                 wants_records,
                 claim,
             })
@@ -98,11 +102,11 @@ impl Agent {
         let (records, survivors) = loop {
             match recovery.next()? {
                 Next::Claim(node) => {
-                    recovery.on_copy(&node, self.fetch_records(&node, claim).await);
+                    recovery.on_copy(&node, self.describe_with_records(&node, claim).await);
                 }
                 // A node that was declared lost is asked without a claim, to confirm that it does not respond.
                 Next::Probe(node) => {
-                    recovery.on_copy(&node, self.fetch_records(&node, NO_CLAIM).await);
+                    recovery.on_copy(&node, self.describe_with_records(&node, NO_CLAIM).await);
                 }
                 Next::CreateDirectory(records, survivors) => break (records, survivors),
             }
@@ -135,10 +139,10 @@ impl Agent {
         Ok(outcome.changed.unwrap_or_default())
     }
 
-    /// Requests a node's copy of the records. Any `claim` other than [`NO_CLAIM`] also claims the node for this recovery.
+    /// Requests a node's description, with its copy of the records. Any `claim` other than [`NO_CLAIM`] also claims the node.
     ///
     /// Returns `None` if the node does not respond, or if its disk is not the one in its record.
-    async fn fetch_records(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
+    async fn describe_with_records(&self, node: &NodeRecord, claim: u64) -> Option<Description> {
         let request = DescribeRequest {
             wants_records: true,
             claim,

@@ -1,9 +1,11 @@
-//! Runs the steward, the task that reconciles this node's replicas with the cluster's records.
+//! Runs the steward, the loop that reconciles this node's replicas with the cluster's records.
 //!
 //! The directory (the cluster's metadata group) has a record of each group's intended state. The steward compares each local
 //! replica with its record, and then creates, changes or deletes the replica. The cluster crate makes the
 //! [decisions](multiraft_server_cluster::internal::steward), and this file carries them out. `Agent`, the node's client
-//! of the directory, starts the task.
+//! of the directory, starts the steward.
+//!
+//! A `Task` is not a Tokio task. It is the state of one group's reconciliation, and yields the next `Action` for that group.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,9 +28,8 @@ use crate::groups::convert;
 use crate::groups::records::now;
 
 /// The minimum time between two scans. A scan compares all local replicas with their records.
-/// The period grows if scanning would take over 0.2 % of a core.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
-/// The pause between two scans, as a multiple of the time that a scan takes.
+/// Stretches the period to this multiple of a scan's duration, up to ten times `SCAN_PERIOD`. Scans then take 0.2 % of a core.
 const SCAN_PAUSE_FACTOR: u32 = 500;
 
 impl Replicas for Agent {
@@ -101,19 +102,19 @@ impl Agent {
         })
     }
 
-    /// Starts a task for each group that differs from its record. Never returns.
+    /// Spawns `reconcile` for each group that differs from its record, at most one at a time per group. Never returns.
     pub(super) async fn run_steward(self: Arc<Self>) {
-        let (mut tasks, mut groups_with_task) = (JoinSet::new(), BTreeSet::new());
+        let (mut reconciliations, mut groups_in_progress) = (JoinSet::new(), BTreeSet::new());
         // A position is a version of the records: their generation and their revision. `(0, 0)` precedes all changes.
         let (mut changes, mut last_seen_position, mut next_scan) =
             (self.records().changes(), (0, 0), Instant::now());
         changes.mark_changed();
         loop {
             let mut is_scan = false;
-            let groups = tokio::select! {
-                Some(ended) = tasks.join_next() => {
-                    // The group is checked again, because its record may have changed since the task last read it.
-                    Vec::from_iter(ended.ok().filter(|group| groups_with_task.remove(group)))
+            let groups_to_check = tokio::select! {
+                Some(ended) = reconciliations.join_next() => {
+                    // The group is checked again, because its record may have changed since `reconcile` last read it.
+                    Vec::from_iter(ended.ok().filter(|group| groups_in_progress.remove(group)))
                 }
                 _ = changes.changed() => steward::changed_groups(&self.records().read(), &mut last_seen_position),
                 () = sleep_until(next_scan) => {
@@ -127,12 +128,12 @@ impl Agent {
                 }
             };
             let started_at = Instant::now();
-            for group in groups {
-                if !groups_with_task.contains(&group)
+            for group in groups_to_check {
+                if !groups_in_progress.contains(&group)
                     && let Some(task) = self.with_steward(|steward| Task::new(steward, group))
                 {
-                    groups_with_task.insert(group);
-                    tasks.spawn(Arc::clone(&self).reconcile(group, task));
+                    groups_in_progress.insert(group);
+                    reconciliations.spawn(Arc::clone(&self).reconcile(group, task));
                 }
             }
             if is_scan {
@@ -144,7 +145,7 @@ impl Agent {
     }
 
     /// Runs the steward's actions for one group, until the group agrees with its record. Returns `group`, so that the caller
-    /// knows which task has ended.
+    /// knows which reconciliation has ended.
     async fn reconcile(self: Arc<Self>, group: GroupId, mut task: Task) -> GroupId {
         while let Some(action) = self.with_steward(|steward| task.next(steward, now())) {
             if let Err(error) = self.run_action(group, &mut task, action).await {
@@ -162,8 +163,8 @@ impl Agent {
         mut action: Action,
     ) -> Result<(), StdError> {
         let host = &self.node.host;
-        // Only a group's leader may take some actions. The task then returns `ConfirmLeadership` first, and `Task::lead`
-        // returns the action itself once the leadership is confirmed.
+        // Some actions are reserved for the group's leader. In place of such an action, `Task::next` returns `ConfirmLeadership`.
+        // Once the leadership is confirmed, `Task::lead` returns the actual action.
         if matches!(action, Action::ConfirmLeadership) {
             // The read index ensures that the group's name is up to date, and that a deposed leader reports nothing.
             host.read_index_within(group, READ_TIMEOUT).await?;
@@ -201,7 +202,7 @@ impl Agent {
             Action::Stop => host.stop_replica_for_export(group),
             // The replica may hold the last copy of a write, so it is exported to a file before it is deleted.
             Action::ExportAndDiscard => {
-                self.export_outcast(group).await?;
+                self.export_replica(group).await?;
                 // The decision is repeated, because the group may need this replica again by the end of the export.
                 let next = self.with_steward(|steward| task.next(steward, now()));
                 if matches!(next, Some(Action::ExportAndDiscard)) {

@@ -1,7 +1,8 @@
 //! Reads the configuration file, which is JSON or TOML. It has a field for each flag, spelt `data-dir`, `data_dir` or `dataDir`.
 //!
-//! The proto3 JSON form of the protobuf message `MultiRaftConfig` is also a valid file. If one of that message's five fields is spelt
-//! in snake case or camel case, the number 0 means that the field is not set, as in proto3.
+//! The proto3 JSON form of the protobuf message `MultiRaftConfig` is also a valid file. That message's five fields have the names of
+//! flags. A field that is spelt as in the message, in snake case or camel case, follows the rules of proto3. The number 0 then means
+//! that the field is not set.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -32,28 +33,32 @@ pub(super) fn read<'a>(
         .get_message_by_name(&MultiRaftConfig::full_name())
         .expect("the pool holds all generated messages");
     let normalise = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
-    let mut fields = BTreeMap::new();
+    let mut values_by_flag = BTreeMap::new();
     for (field, value) in parse_object(path, &text)? {
         let (path, wanted) = (path.to_owned(), normalise(&field));
-        let mut named = flags
+        let mut named_flags = flags
             .iter()
             .filter_map(|flag| Some((flag.get_long()?, *flag)));
-        let Some((name, flag)) = named.find(|(name, _)| normalise(name) == wanted) else {
+        let Some((flag_name, flag)) = named_flags.find(|(name, _)| normalise(name) == wanted)
+        else {
             return Err(ConfigError::UnknownField { path, field });
         };
+        // `proto_field` is `Some` if the field is to be read by the rules of proto3.
         let proto_field = message
             .get_field_by_json_name(&field)
             .or_else(|| message.get_field_by_name(&field));
-        // A duration is the only field of `MultiRaftConfig` with a message type. It may use its flag's syntax, which allows more than
-        // proto3 JSON does. Such a value is read like that of any other flag.
+        // A duration is exempt from those rules if its flag accepts the value, because the flag's syntax allows more than proto3 JSON.
+        // Durations are the only fields of `MultiRaftConfig` with a message type.
+        let is_duration = proto_field
+            .as_ref()
+            .is_some_and(|it| it.kind().as_message().is_some());
         let is_flag_syntax = scalar_text(value.clone()).is_some_and(|word| accepts(flag, &word));
-        let proto_field = proto_field
-            .filter(|proto_field| !(is_flag_syntax && proto_field.kind().as_message().is_some()));
+        let proto_field = proto_field.filter(|_| !(is_duration && is_flag_syntax));
         // `values` is `None` if the field has an object, or a list with an item that is not a scalar.
         let values = match (proto_field, value) {
             (_, Value::Null) => continue,
             (Some(proto_field), value) => {
-                match message_field_to_flag_value(&path, &proto_field, &field, value)? {
+                match proto_field_to_flag_value(&path, &proto_field, &field, value)? {
                     Some(value) => Some(vec![value]),
                     None => continue,
                 }
@@ -64,11 +69,11 @@ pub(super) fn read<'a>(
         let Some(values) = values else {
             return Err(ConfigError::Nested { path, field });
         };
-        if fields.insert(name, values).is_some() {
+        if values_by_flag.insert(flag_name, values).is_some() {
             return Err(ConfigError::DuplicateField { path, field });
         }
     }
-    Ok(fields)
+    Ok(values_by_flag)
 }
 
 /// Returns a string, a number or a boolean as the text of a flag's value.
@@ -131,7 +136,9 @@ fn parse_object(path: &Path, text: &str) -> Result<Map<String, Value>, ConfigErr
 }
 
 /// Converts a field of `MultiRaftConfig` to the value of its flag. Returns `None` if the field is not set.
-fn message_field_to_flag_value(
+///
+/// `name` is the field's spelling in the file. The value is parsed as a message that has only this one field.
+fn proto_field_to_flag_value(
     path: &Path,
     field: &FieldDescriptor,
     name: &str,
@@ -145,31 +152,28 @@ fn message_field_to_flag_value(
             source,
             expected: expected(field),
         })?;
-    let file: MultiRaftConfig = message
+    let config: MultiRaftConfig = message
         .transcode_to()
         .expect("the descriptor is the type's own");
-    // Only one field of the message is set, so the first value that is found is that field's.
-    for (field, time) in [
-        ("heartbeat_period", file.heartbeat_period),
-        ("election_timeout", file.election_timeout),
+    // At most one of the five fields is set. The two durations, the two counts and `data_dir` are tried in turn.
+    for (duration_name, duration) in [
+        ("heartbeat_period", config.heartbeat_period),
+        ("election_timeout", config.election_timeout),
     ] {
-        if let Some(time) = time {
-            return Ok(Some(format!(
-                "{}s",
-                checked_duration(path, field, time)?.as_secs_f64()
-            )));
+        if let Some(duration) = duration {
+            let seconds = checked_duration(path, duration_name, duration)?.as_secs_f64();
+            return Ok(Some(format!("{seconds}s")));
         }
     }
-    // Both counts are 0 unless one of them is the field that is set. `data_dir` is the only other field.
-    Ok(
-        match file
-            .snapshot_entry_threshold
-            .max(file.compaction_retain_entries)
-        {
-            0 => Some(file.data_dir).filter(|dir| !dir.is_empty()),
-            entries => Some(entries.to_string()),
-        },
-    )
+    for count in [
+        config.snapshot_entry_threshold,
+        config.compaction_retain_entries,
+    ] {
+        if count != 0 {
+            return Ok(Some(count.to_string()));
+        }
+    }
+    Ok(Some(config.data_dir).filter(|dir| !dir.is_empty()))
 }
 
 /// Returns the advice for a value of the wrong type.

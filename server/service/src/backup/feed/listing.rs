@@ -4,31 +4,40 @@
 //! continues with incremental uploads (*slices*). The group may add slices to the newest chain only if its own history includes that
 //! chain's content.
 //!
-//! If the two histories differ, the backup starts a new *timeline*, which is a new branch of history in the bucket.
+//! If the two histories differ, the backup starts a new *timeline*, which is a new branch of history in the bucket. One cause is a
+//! *quorum recovery*, in which an operator makes a group continue without the members that it has lost.
 
 use std::sync::atomic::Ordering::SeqCst;
 
-use multiraft_kv::backup::slice::{Cut, Streams};
+use multiraft_kv::backup::slice::Cut;
 use multiraft_server_backup::Error;
 use multiraft_server_backup::archive::Archive;
 use multiraft_server_backup::descent::{Descent, Tip};
 use multiraft_server_backup::name::Timeline;
 use multiraft_server_backup::ship::Position;
 
-use super::{Feed, Outcome, Progress};
+use super::{Feed, Progress, RoundKind};
 use crate::backup::{QUORUM_TIMEOUT, Shipper};
 
+/// The result of a listing.
+pub(super) enum Listing {
+    /// The feed's timeline and position are set. The position is `None` if the next upload must be a base.
+    Complete,
+    /// Nothing is set, because this replica may be stale or may not upload.
+    ReplicaNotReady,
+    /// Nothing is set, because the comparison needs a download of the whole chain. The feed's loop for bases was woken to do that.
+    AwaitsBaseLoop,
+}
+
 impl Feed {
-    /// Sets the timeline and the position at which uploads resume, and returns `None`.
-    ///
-    /// If that cannot be decided yet, returns the outcome with which the current upload attempt ends.
+    /// Lists the bucket, and sets the timeline and the position at which uploads resume.
     pub(super) fn list(
         &self,
         shipper: &Shipper,
         archive: &Archive,
         progress: &mut Progress,
-        streams: Streams,
-    ) -> Result<Option<Outcome>, Error> {
+        kind: RoundKind,
+    ) -> Result<Listing, Error> {
         // The tip is the end of the newest chain in the bucket.
         let mut tip = archive.tip(Timeline::of_term(self.group.0, self.term.0))?;
         let chain_end =
@@ -38,17 +47,16 @@ impl Feed {
             if tip.position.is_some() && chain_end(tip.position) == chain_end(progress.position) {
                 Some(Descent::Proven)
             } else {
-                self.descent(shipper, archive, &mut tip, streams)?
+                self.compare_histories(shipper, archive, &mut tip, kind)?
             };
-        // `unproven` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
-        let (timeline, position, unproven) = match descent {
-            None => return Ok(Some(Outcome::NotReady)),
-            // The comparison must download the whole chain and merge ("join") its objects. Only an attempt that may upload a base
-            // can do that, so such an attempt is requested.
+        // `unproven_end` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
+        let (timeline, position, unproven_end) = match descent {
+            None => return Ok(Listing::ReplicaNotReady),
+            // The comparison must download the whole chain and merge ("join") its objects, which a `SliceOnly` round may not do.
             Some(Descent::NeedsJoin) => {
-                self.has_gap.store(true, SeqCst);
-                self.base_is_due.notify_one();
-                return Ok(Some(Outcome::AwaitsBase));
+                self.slices_are_blocked.store(true, SeqCst);
+                self.wake_base_loop.notify_one();
+                return Ok(Listing::AwaitsBaseLoop);
             }
             Some(Descent::Proven) => (tip.timeline, tip.position, None),
             // The data for the comparison is compacted or unreadable, so the next upload is a base on the same timeline.
@@ -61,22 +69,23 @@ impl Feed {
         *self.timeline.lock() = timeline;
         *progress = Progress {
             position,
-            unproven,
+            unproven_end,
             version: None,
         };
-        Ok(None)
+        Ok(Listing::Complete)
     }
 
-    /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale.
+    /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale,
+    /// or may not upload.
     ///
     /// A group counts as behind the bucket only if it is still behind after a read index that was requested after the listing.
     /// Otherwise: 1. a leader is deposed; 2. its successor uploads; 3. the old leader begins a newer timeline with older data.
-    fn descent(
+    fn compare_histories(
         &self,
         shipper: &Shipper,
         archive: &Archive,
         tip: &mut Tip,
-        streams: Streams,
+        kind: RoundKind,
     ) -> Result<Option<Descent>, Error> {
         let host = &shipper.node.host;
         let compare = || -> Result<(Descent, Cut), Error> {
@@ -87,23 +96,22 @@ impl Feed {
         };
         let (mut descent, mut cut) = compare()?;
         if descent == Descent::Behind {
-            let confirmed = archive
+            let read_index = archive
                 .bucket
                 .wait(host.read_index_within(self.group, QUORUM_TIMEOUT))?;
             (descent, cut) = compare()?;
-            // The replica must have applied the read index. `cut.end().1` is the index of its last applied entry.
-            if !confirmed.is_ok_and(|index| index.0 <= cut.end().1) {
+            let (_, applied_index) = cut.end();
+            if !read_index.is_ok_and(|index| index.0 <= applied_index) {
                 return Ok(None);
             }
         }
-        // The replica must not upload before it has applied an entry of this feed's term, or after a quorum recovery (a forced
-        // recovery from a lost quorum) has begun a new timeline.
+        // The replica must not upload before it has applied an entry of this feed's term, or after a later quorum recovery.
         if !self.may_ship(&cut) {
             return Ok(None);
         }
-        // `descent_by_join` rebuilds the state from the chain's objects, which downloads as much data as a base has. Only an
-        // attempt that may upload a base (`Streams::Both`) holds the permit for such a large transfer.
-        if descent == Descent::NeedsJoin && streams == Streams::Both {
+        // `descent_by_join` rebuilds the state from the chain's objects, which downloads as much data as a base has. Only a
+        // round that may upload a base holds the permit for such a large transfer.
+        if descent == Descent::NeedsJoin && kind == RoundKind::MayUploadBase {
             descent = archive.descent_by_join(tip, &cut)?;
         }
         Ok(Some(descent))
@@ -111,7 +119,7 @@ impl Feed {
 
     /// Returns the new timeline for a group whose history differs from that in the bucket.
     ///
-    /// If the bucket shows a later quorum recovery, the cluster's metadata must confirm that this node is still a member.
+    /// If the bucket shows a quorum recovery after this feed's term, the cluster's metadata must confirm that this node is still a member.
     /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
     /// old data becomes the group's newest restore point.
     fn new_timeline(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
