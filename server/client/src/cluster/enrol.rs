@@ -33,17 +33,20 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
                 .push(without_wildcard_host(&status.raft_address, endpoint));
         }
         // `Directory::at` succeeds only for a node that is already enrolled.
-        directories.extend(Directory::at(what, &other, options).await);
+        if let Ok(directory) = Directory::at(what, &other, options).await {
+            directories.push(directory);
+        }
     }
-    // Repeating the command with the endpoints in another order must not create a second directory.
-    let is_enrolled = Directory::at(what, &founder, options).await.is_ok();
-    if let Some(directory) = directories.first().filter(|_| !is_enrolled) {
-        let enrolled = directory.client.endpoint();
+    // The command is refused if another node is enrolled and the founder is not. Otherwise, repeating the command with the endpoints
+    // in another order would create a second directory.
+    let is_founder_enrolled = Directory::at(what, &founder, options).await.is_ok();
+    if let Some(directory) = directories.first().filter(|_| !is_founder_enrolled) {
+        let enrolled_endpoint = directory.client.endpoint();
         return Err(Error::Refused {
             what,
             message: format!(
-                "the node at {enrolled} has a directory already: enrol the others with `multiraft cluster adopt RAFT_ADDRESS... \
-                 --endpoint {enrolled}`"
+                "the node at {enrolled_endpoint} has a directory already: enrol the others with `multiraft cluster adopt \
+                 RAFT_ADDRESS... --endpoint {enrolled_endpoint}`"
             ),
         });
     }
@@ -81,7 +84,7 @@ fn host_and_port(host: &str, port: i32) -> String {
     }
 }
 
-/// Prepares nodes to share a group. If one of `nodes` is enrolled, all `members` are enrolled in the same directory.
+/// Prepares nodes to share a group. If one of `nodes` is enrolled, this function enrols all `members` in the same directory.
 ///
 /// An enrolled node refuses peers that are not enrolled, so the group would otherwise wait for them for ever. `what` names the
 /// operation in error messages.
@@ -107,10 +110,10 @@ pub(crate) async fn enrol_together(
         return Ok(());
     };
     let refused = |message| Err(Error::Refused { what, message });
-    let enrolled = directory.client.endpoint();
+    let enrolled_endpoint = directory.client.endpoint();
     if let Some(old) = outdated_endpoint {
         return refused(format!(
-            "the node at {enrolled} is enrolled, and the node at {old} is too old for that: upgrade it"
+            "the node at {enrolled_endpoint} is enrolled, and the node at {old} is too old for that: upgrade it"
         ));
     }
     // `survey` is the directory's report of the cluster's state.
@@ -122,18 +125,19 @@ pub(crate) async fn enrol_together(
     {
         let other = other.client.endpoint();
         return refused(format!(
-            "the nodes at {enrolled} and {other} belong to different directories, and cannot share a group"
+            "the nodes at {enrolled_endpoint} and {other} belong to different directories, and cannot share a group"
         ));
     }
     directory.adopt_missing(members).await
 }
 
-/// Prepares `group join`. If the joining node or an endpoint is enrolled, all `members` are enrolled in the same directory.
+/// Prepares `group join`. If the joining node or an endpoint is enrolled, this function enrols all `members` in the same directory.
 pub async fn adopt_for_join(
     joining: &Client,
     members: &[MemberConfig],
     options: &Options,
 ) -> Result<(), Error> {
+    // Unreachable endpoints are skipped.
     let mut others = Vec::new();
     for endpoint in options
         .endpoints

@@ -24,16 +24,16 @@ use crate::{Error, GroupRef, Warning};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The interval at which an import checks the health of its node.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a wait continues without progress while the planner reports an obstacle. Some obstacles end by themselves, such as a
-/// node that has not reported yet.
+/// How long a wait continues without progress while the planner reports an obstacle. The wait does not fail at once, because some
+/// obstacles end by themselves, such as a node that has not sent its first report yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an import waits for a node that is down, full or not active. The timeout is long, because the import's own writes can
-/// stall a disk, and because a failure discards the whole upload.
+/// How long an import waits for a node that is down, full or not active. For an import, this also replaces `BLOCKED_TIMEOUT`. The
+/// timeout is long, because the import's own writes can stall a disk, and because a failure discards the whole upload.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the directory may be unreachable, or the planner idle without a reported obstacle.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a wait continues without progress if no obstacle is reported, or if the directory is unreachable.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the directory may take to learn of a group that was bootstrapped manually.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of blocked groups that an error names for each obstacle.
 const MAX_NAMED_GROUPS: usize = 20;
 
@@ -124,14 +124,17 @@ impl Directory {
                 .difference(&voters)
                 .count()
                 .max(voters.difference(destination).count());
-            // The tuple's first element is false if the directory has dropped or replaced the requested destination.
-            match (record.destination.iter().eq(destination), left) {
-                (_, 0) if record.r#move.is_none() => Ok(Break(record)),
-                (false, _) if directory.survey.leader != 0 => Err(directory.incomplete(format!(
+            let is_still_requested = record.destination.iter().eq(destination);
+            if left == 0 && record.r#move.is_none() {
+                Ok(Break(record))
+            } else if !is_still_requested && directory.survey.leader != 0 {
+                // The directory has dropped or replaced the destination. Without a leader, the record could merely be stale.
+                Err(directory.incomplete(format!(
                     "the move was given up, and group {group_id} runs on {}",
                     nodes_phrase(&record.nodes)
-                ))),
-                _ => Ok(Continue(directory.progress(left, |id, _| id == group_id))),
+                )))
+            } else {
+                Ok(Continue(directory.progress(left, |id, _| id == group_id)))
             }
         };
         self.wait(poll, on_progress, OnFailure::KeepRequest).await
@@ -153,16 +156,17 @@ impl Directory {
     ) -> Result<(), Error> {
         let poll = async |directory: &Self| {
             let (record, _) = directory.group(&group_id.into()).await?;
+            // `voters` is the wanted number of voters, and `nodes` lists the current ones.
             let left = (record.voters as usize).saturating_sub(record.nodes.len());
             let progress = directory.progress(left, |id, _| id == group_id);
-            let has_all_usable = usable_nodes(directory)
+            let is_on_every_usable_node = usable_nodes(directory)
                 .iter()
                 .all(|it| record.nodes.contains(it));
             // Fewer voters than requested suffice if they form a quorum, and the planner cannot add another voter.
-            let is_enough = record.nodes.len() >= directory.import_quorum(record.voters)
-                && (has_all_usable || !progress.blocked.is_empty());
+            let has_enough_voters = record.nodes.len() >= directory.import_quorum(record.voters)
+                && (is_on_every_usable_node || !progress.blocked.is_empty());
             match record.state() {
-                State::Active if left == 0 || is_enough => Ok(Break(())),
+                State::Active if left == 0 || has_enough_voters => Ok(Break(())),
                 State::Creating | State::Active => Ok(Continue(progress)),
                 State::Deleted | State::Purged => {
                     let message = format!("another command has deleted group {group_id}");
@@ -205,7 +209,7 @@ impl Directory {
             let Err(failure) = self.group(group).await else {
                 return true;
             };
-            if failure.code() != Some(Code::NotFound) || started_at.elapsed() > REPORT_TIMEOUT {
+            if failure.code() != Some(Code::NotFound) || started_at.elapsed() > LISTING_TIMEOUT {
                 return false;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -245,18 +249,18 @@ impl Directory {
                     // The number of concurrent moves is limited, so the remaining replicas may be queued behind other moves.
                     let is_queued =
                         self.survey.move_count > 0 && progress.blocked.len() < progress.left;
-                    // The wait makes progress if the remaining count has changed, or if a relevant move is running or queued.
-                    if previous_left.replace(progress.left) != Some(progress.left)
-                        || !progress.moves.is_empty()
-                        || is_queued
-                    {
+                    let has_count_changed = previous_left != Some(progress.left);
+                    previous_left = Some(progress.left);
+                    // A running or queued move counts as progress too.
+                    if has_count_changed || !progress.moves.is_empty() || is_queued {
                         last_progress_at = Instant::now();
                     }
                     self.check_progress(&progress, last_progress_at.elapsed(), on_failure)?;
                 }
                 // The next iteration retries.
                 Err(failure)
-                    if is_transient(&failure) && last_progress_at.elapsed() < IDLE_TIMEOUT => {}
+                    if is_transient(&failure)
+                        && last_progress_at.elapsed() < NO_PROGRESS_TIMEOUT => {}
                 Err(failure) => return Err(failure),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -299,7 +303,7 @@ impl Directory {
             );
             return Err(self.incomplete(format!("{count} cannot move{suffix}:{obstacle_lines}")));
         }
-        if idle < IDLE_TIMEOUT {
+        if idle < NO_PROGRESS_TIMEOUT {
             return Ok(());
         }
         let cause = if self.survey.leader == 0 {
@@ -308,15 +312,15 @@ impl Directory {
             "see `multiraft cluster plan` and `multiraft group list`"
         };
         Err(self.incomplete(format!(
-            "nothing has moved for {IDLE_TIMEOUT:?}{suffix}; {cause}"
+            "nothing has moved for {NO_PROGRESS_TIMEOUT:?}{suffix}; {cause}"
         )))
     }
 
-    /// Returns the error for an operation that has partly taken effect. `left` describes the state that remains.
-    fn incomplete(&self, left: String) -> Error {
+    /// Returns the error for an operation that has partly taken effect. `message` describes the state that remains.
+    fn incomplete(&self, message: String) -> Error {
         Error::Incomplete {
             what: self.what,
-            left,
+            left: message,
         }
     }
 }
@@ -327,12 +331,12 @@ fn is_transient(failure: &Error) -> bool {
 
 /// Formats one line for each obstacle, with the groups that it blocks.
 fn obstacle_lines(blocked: &[Blocked]) -> String {
-    let causes: BTreeSet<&str> = blocked
+    let obstacles: BTreeSet<&str> = blocked
         .iter()
         .map(|group| group.obstacle.as_str())
         .collect();
-    let line = |cause: &str| {
-        let mut all = blocked.iter().filter(|group| group.obstacle == cause);
+    let line = |obstacle: &str| {
+        let mut all = blocked.iter().filter(|group| group.obstacle == obstacle);
         let first = all.by_ref().take(MAX_NAMED_GROUPS);
         let mut names: Vec<String> = first
             .map(|group| group_label(group.group_id, &group.name))
@@ -345,8 +349,8 @@ fn obstacle_lines(blocked: &[Blocked]) -> String {
         format!(
             "\n  {}: {}",
             names.join(", "),
-            crate::text::escape(cause.as_bytes())
+            crate::text::escape(obstacle.as_bytes())
         )
     };
-    causes.into_iter().map(line).collect()
+    obstacles.into_iter().map(line).collect()
 }

@@ -1,6 +1,10 @@
 //! Creates a Raft group by bootstrapping it (starting it with its initial members) on each of its nodes.
 //!
-//! A `Target` is a connection to one of those nodes, with its status. The API calls a voter `Member`, and a learner `Observer`.
+//! A repeated command may find that the group exists already. The command then starts only the missing replicas. It is refused if
+//! the group has committed entries and a majority of its voters would start empty, because that majority would overwrite them.
+//!
+//! A `Target` is a connection to one of the group's nodes, with that node's status. In the API, a `Member` is a voter with data, a
+//! `Witness` is a voter without data, and an `Observer` is a learner.
 
 use std::collections::BTreeSet;
 
@@ -35,6 +39,7 @@ pub async fn create(
     for endpoint in &options.endpoints {
         targets.push(target(endpoint, options).await?);
     }
+    // The replica of a group that already has the requested name, on any node.
     let existing = match group_ref {
         GroupRef::Id(_) => None,
         GroupRef::Name(name) => {
@@ -42,27 +47,28 @@ pub async fn create(
             find_named(name, &known, options).await?
         }
     };
-    let already_has_data = match group_ref {
-        GroupRef::Id(group) => any_has_data(&targets, group.0),
-        GroupRef::Name(_) => has_data(existing.as_ref()),
+    // The endpoints are checked now, because `choose_members` may drop some of them from `targets`. The chosen nodes are checked below.
+    let had_committed_entries = match group_ref {
+        GroupRef::Id(group) => any_target_has_committed_entries(&targets, group.0),
+        GroupRef::Name(_) => has_committed_entries(existing.as_ref()),
     };
     let members = if members.is_empty() {
         choose_members(&mut targets, nodes, options).await?
     } else {
         members.to_vec()
     };
-    let is_new = existing.is_none();
+    let is_name_free = existing.is_none();
     let group_id = match group_ref {
         GroupRef::Id(group) => group.0,
         GroupRef::Name(name) => id_for_name(name, existing, &targets, &members)?,
     };
     let group = GroupConfig { group_id, members };
-    if already_has_data || any_has_data(&targets, group_id) {
+    if had_committed_entries || any_target_has_committed_entries(&targets, group_id) {
         check_no_empty_majority(&targets, &group)?;
     }
     enrol(&targets, &group, options).await?;
     match group_ref {
-        GroupRef::Name(name) if is_new => {
+        GroupRef::Name(name) if is_name_free => {
             start_named_group(&mut targets, &group, name, options).await?;
         }
         // The id was given, or belongs to an existing group. A repeated call therefore uses the same id, and a failure needs no rollback.
@@ -92,7 +98,7 @@ pub async fn bootstrap_each<E: From<Error>>(
             }
         }
     }
-    if any_has_data(&targets, group.group_id) {
+    if any_target_has_committed_entries(&targets, group.group_id) {
         check_no_empty_majority(&targets, group)?;
     }
     enrol(&targets, group, options).await?;
@@ -110,13 +116,13 @@ async fn enrol(targets: &[Target], group: &GroupConfig, options: &Options) -> Re
     enrol_together("create", &nodes, &group.members, options).await
 }
 
-fn any_has_data(targets: &[Target], group_id: u32) -> bool {
+fn any_target_has_committed_entries(targets: &[Target], group_id: u32) -> bool {
     targets
         .iter()
-        .any(|target| has_data(target.replica(group_id)))
+        .any(|target| has_committed_entries(target.replica(group_id)))
 }
 
-/// Fails if a majority of the voters would start empty. The group already has data, which such a majority would overwrite.
+/// Fails if a majority of the voters would start empty. The caller runs this check only for a group with committed entries.
 fn check_no_empty_majority(targets: &[Target], group: &GroupConfig) -> Result<(), Error> {
     if !bootstraps_empty_majority(targets, group) {
         return Ok(());
@@ -131,7 +137,7 @@ fn check_no_empty_majority(targets: &[Target], group: &GroupConfig) -> Result<()
     })
 }
 
-fn has_data(replica: Option<&GroupStatus>) -> bool {
+fn has_committed_entries(replica: Option<&GroupStatus>) -> bool {
     replica.is_some_and(|replica| replica.commit_index > 0)
 }
 
@@ -142,7 +148,7 @@ fn bootstraps_empty_majority(targets: &[Target], group: &GroupConfig) -> bool {
         .members
         .iter()
         .filter(|member| member.role() != Role::Observer);
-    let is_empty = |member: &&MemberConfig| {
+    let has_empty_log = |member: &&MemberConfig| {
         let target = targets
             .iter()
             .find(|target| target.status.node_id == member.node_id);
@@ -153,10 +159,10 @@ fn bootstraps_empty_majority(targets: &[Target], group: &GroupConfig) -> bool {
         })
     };
     // If every target has a replica already, bootstrapping starts no new replica, and is harmless.
-    targets
+    let starts_new_replica = targets
         .iter()
-        .any(|target| target.replica(group.group_id).is_none())
-        && 2 * voters.clone().filter(is_empty).count() > voters.count()
+        .any(|target| target.replica(group.group_id).is_none());
+    starts_new_replica && 2 * voters.clone().filter(has_empty_log).count() > voters.count()
 }
 
 /// Asks one node to start its replica of the group.
@@ -179,16 +185,16 @@ async fn start_named_group(
     options: &Options,
 ) -> Result<(), Error> {
     // The first target must be a voter that stores data, because the requests that name the group or roll it back go to that target.
-    let is_voter = |target: &Target| {
+    let is_voter_with_data = |target: &Target| {
         group
             .members
             .iter()
             .any(|member| member.node_id == target.status.node_id && member.role() == Role::Member)
     };
-    targets.sort_by_key(|target| !is_voter(target));
-    for (started, target) in targets.iter().enumerate() {
+    targets.sort_by_key(|target| !is_voter_with_data(target));
+    for (started_count, target) in targets.iter().enumerate() {
         if let Err(refusal) = bootstrap(target, group).await {
-            return Err(roll_back(&targets[..started], group, refusal, options).await);
+            return Err(roll_back(&targets[..started_count], group, refusal, options).await);
         }
     }
     // The empty string means that the group has no name yet.
@@ -234,8 +240,8 @@ async fn choose_members(
         .map_or_else(|| peers.collect(), Directory::peers)
     {
         // An automatic choice (with an empty `nodes`) skips the nodes that the directory knows to be down.
-        let is_chosen =
-            is_wanted(peer.node_id) && (peer.connected || directory.is_none() || !nodes.is_empty());
+        let is_skipped = nodes.is_empty() && directory.is_some() && !peer.connected;
+        let is_chosen = is_wanted(peer.node_id) && !is_skipped;
         if is_chosen && !peer.api_address.is_empty() && known.insert(peer.node_id) {
             targets.push(Target::of(reach(directory.as_ref(), &peer, options).await?).await?);
         }
@@ -267,12 +273,12 @@ fn id_for_name(
     targets: &[Target],
     members: &[MemberConfig],
 ) -> Result<u32, Error> {
-    let nodes = |members: &[MemberConfig]| -> BTreeSet<u32> {
+    let node_ids = |members: &[MemberConfig]| -> BTreeSet<u32> {
         members.iter().map(|member| member.node_id).collect()
     };
     match existing {
         // An earlier call has already created this group.
-        Some(group) if nodes(&group.members) == nodes(members) => Ok(group.group_id),
+        Some(group) if node_ids(&group.members) == node_ids(members) => Ok(group.group_id),
         Some(group) => Err(name_taken_error(name, &group.members)),
         None => Ok(random_unused_id(
             targets.iter().map(|target| &target.status),

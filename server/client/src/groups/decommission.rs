@@ -19,7 +19,7 @@ pub struct Decommissioned {
     /// The number of groups from which the node was removed.
     pub removed: usize,
     /// The number of groups that are known to still have the node as a member.
-    left: usize,
+    remaining_groups: usize,
     /// The nodes that could not be asked.
     silent: Vec<String>,
 }
@@ -33,15 +33,14 @@ pub async fn decommission(
     let mut survey = Survey::of(options).await?;
     let is_among_endpoints = survey.statuses.iter().any(|status| status.node_id == node);
     ask_peers(&mut survey, node, options).await;
-    let (mut removed, mut left) = (0, 0);
+    let (mut removed, mut remaining_groups) = (0, 0);
     for (group_id, (index, replica)) in replicas_to_ask(node, &survey.statuses) {
-        // The group is skipped if it has other members, but only the leaving node has reported it. The removal would wait a minute for
-        // a quorum, and fail. The removal is still attempted if the operator has given the leaving node as an endpoint.
-        if !is_among_endpoints
-            && survey.statuses[index].node_id == node
-            && replica.members.len() > 1
-        {
-            left += 1;
+        // A replica on the leaving node is chosen only if no other member has reported the group. The removal would then wait a minute
+        // for a quorum, and fail. It is attempted anyway if the operator has given the leaving node as an endpoint.
+        let are_other_members_silent =
+            survey.statuses[index].node_id == node && replica.members.len() > 1;
+        if are_other_members_silent && !is_among_endpoints {
+            remaining_groups += 1;
             continue;
         }
         let client = &survey.clients[index];
@@ -51,7 +50,7 @@ pub async fn decommission(
                 on_removed(group_id, response);
             }
             Err(failure) => {
-                left += 1;
+                remaining_groups += 1;
                 options.warn(Warning::Failed(failure));
             }
         }
@@ -59,7 +58,7 @@ pub async fn decommission(
     Ok(Decommissioned {
         node,
         removed,
-        left,
+        remaining_groups,
         silent: survey.silent,
     })
 }
@@ -91,11 +90,12 @@ pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
             Err(_) => {}
         }
     }
-    // A silent endpoint is enough to make the command fail. The missing peers are then not added, because the endpoint's node id is
-    // unknown, and its node would be listed a second time as a peer.
+    // `silent` so far lists only endpoints, by address. One silent endpoint already makes the command fail. The missing peers are then
+    // not added, because one of them may be the node at that endpoint, which would be listed twice.
     if !survey.silent.is_empty() {
         return;
     }
+    // The leaving node may be down without counting as silent. It does count if its address was rejected, because it may be running.
     let missing = unsurveyed_peers(&survey.statuses)
         .filter(|peer| peer.node_id != leaving || refused_peers.contains(&leaving));
     let missing: BTreeSet<u32> = missing.map(|peer| peer.node_id).collect();
@@ -162,11 +162,17 @@ impl Decommissioned {
     /// Fails if the node is still in groups, or if a silent node may know further groups.
     pub fn check_complete(self) -> Result<(), Error> {
         let Self {
-            node, left, silent, ..
+            node,
+            remaining_groups,
+            silent,
+            ..
         } = self;
         let mut reasons = Vec::new();
-        if left > 0 {
-            reasons.push(format!("node {node} is still in {}", groups(left)));
+        if remaining_groups > 0 {
+            reasons.push(format!(
+                "node {node} is still in {}",
+                groups(remaining_groups)
+            ));
         }
         if !silent.is_empty() {
             reasons.push(format!(

@@ -4,7 +4,8 @@
 //! remove the name ─▶ remove the other members one by one ─▶ the last voter with data leaves ─▶ the group is gone
 //! ```
 //! The last voter with data cannot be removed by another member, and must leave by itself. The procedure therefore first chooses a
-//! voter with data to be the last, and sends all calls to it. Calls through any other member would leave one replica running.
+//! voter with data as the *last member*. That node gets all calls: it removes the other members, and then leaves. If a learner or a
+//! witness got the calls, it could not remove the last voter, whose replica would keep running.
 //!
 //! In the API, a `Member` is a voter with data, a `Witness` is a voter without data, and an `Observer` is a learner. A `Target` is a
 //! connection to a node, with that node's status. `Client::answer` waits for the response to a call, up to the client's timeout.
@@ -28,21 +29,27 @@ pub async fn delete(
     on_removed: impl Fn(u32),
 ) -> Result<(), Error> {
     let (client, group_id) = Client::connect_to_replica(options, group).await?;
-    let last = find_last_member(client, group_id, options).await?;
-    let name = replica(&last.status, group_id).map_or("", |group| &group.name);
-    // Removing the name first ends the clients' streams for good. Without this step, a removed member could not tell the deletion
-    // from a move of its replica, and the streams would resume in the next group with that name. A failure is ignored, because a
-    // node with a full disk refuses this step and the deletion must still work.
+    let last_member = find_last_member(client, group_id, options).await?;
+    let name = replica(&last_member.status, group_id).map_or("", |group| &group.name);
+    // The name is removed first, which ends the clients' streams for good. Otherwise: 1. a member is removed, and cannot tell the
+    // deletion from a move of its replica; 2. it keeps its streams open; 3. they resume in the next group that gets this name.
+    // A failure is ignored, because a node with a full disk refuses this step, and the deletion must still work.
     if !name.is_empty() {
         // `name_group` takes the old name and then the new one.
-        name_group(&last.client, group_id, name, "").await.ok();
+        name_group(&last_member.client, group_id, name, "")
+            .await
+            .ok();
     }
-    let others = removal_order(&last.status, group_id);
+    let others = removal_order(&last_member.status, group_id);
     if let Err(failure) =
-        remove_all_members("delete", &last.client, group_id, others, on_removed).await
+        remove_all_members("delete", &last_member.client, group_id, others, on_removed).await
     {
         // The group still exists, so its name is restored.
-        if name.is_empty() || name_group(&last.client, group_id, "", name).await.is_ok() {
+        if name.is_empty()
+            || name_group(&last_member.client, group_id, "", name)
+                .await
+                .is_ok()
+        {
             return Err(failure);
         }
         options.warn(Warning::Failed(failure));
@@ -119,8 +126,8 @@ async fn find_last_member(
 
 /// Whether the node that has sent `status` has finished joining the group, and is a voter with data in it.
 fn is_voter_with_data(status: &StatusResponse, group_id: u32) -> bool {
-    let present = replica(status, group_id).filter(|group| group.role() != Role::Joining);
-    let mut members = present.into_iter().flat_map(|group| &group.members);
+    let joined_replica = replica(status, group_id).filter(|group| group.role() != Role::Joining);
+    let mut members = joined_replica.into_iter().flat_map(|group| &group.members);
     members.any(|member| member.node_id == status.node_id && member.role() == MemberRole::Member)
 }
 
@@ -170,26 +177,26 @@ pub(super) async fn roll_back(
 
 /// Deletes a group that only the nodes in `started` have bootstrapped. The first of them leaves last.
 async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(), Error> {
-    let Some(last) = started.first() else {
+    let Some(last_member) = started.first() else {
         return Ok(());
     };
     let group_id = group.group_id;
     let started: BTreeSet<u32> = started.iter().map(|target| target.status.node_id).collect();
     let voters = group.members.iter();
     let voters = voters.filter(|member| member.role() != MemberRole::Observer);
-    let (present, missing): (Vec<_>, Vec<_>) =
+    let (started_voters, unstarted_voters): (Vec<_>, Vec<_>) =
         voters.partition(|member| started.contains(&member.node_id));
     // The voters that have started are not a quorum, so they could not commit the removal of a member.
-    if present.len() <= missing.len() {
-        recover_as_only_member(&last.client, group_id).await?;
+    if started_voters.len() <= unstarted_voters.len() {
+        recover_as_only_member(&last_member.client, group_id).await?;
     }
     let members = group.members.iter().map(|member| member.node_id);
     let mut others: Vec<u32> = members
-        .filter(|node| *node != last.status.node_id)
+        .filter(|node| *node != last_member.status.node_id)
         .collect();
     // The members without a replica are removed first.
     others.sort_by_key(|node| started.contains(node));
-    remove_all_members("create", &last.client, group_id, others, drop).await
+    remove_all_members("create", &last_member.client, group_id, others, drop).await
 }
 
 /// Makes a node the only member of a new group, by a quorum recovery (a forced membership change). This loses no write: less than

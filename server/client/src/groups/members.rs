@@ -43,20 +43,20 @@ impl NewMember {
     /// Checks that the node can serve `group`, which has a dedicated client port. Fails if another group on the node uses that
     /// port, or if the node's version is too old.
     async fn check_port(&self, group: &GroupStatus) -> Result<(), Error> {
-        let (node, port) = (self.client.status(&[]).await?, group.port);
-        let other = node
+        let (node_status, port) = (self.client.status(&[]).await?, group.port);
+        let other = node_status
             .groups
             .iter()
             .find(|other| other.port == port && other.group_id != group.group_id);
         let message = match other {
             Some(other) => format!(
                 "group {} on node {} has port {port} too: change one with `group set`",
-                other.group_id, node.node_id
+                other.group_id, node_status.node_id
             ),
             // The command format is the version of the log entries that a node can apply.
-            None if node.command_format < group.command_format => format!(
+            None if node_status.command_format < group.command_format => format!(
                 "node {} is too old for a group with a port: upgrade it",
-                node.node_id
+                node_status.node_id
             ),
             None => return Ok(()),
         };
@@ -83,38 +83,47 @@ impl NewMember {
     }
 }
 
-/// Makes the node at `endpoint` join a group. `member` is a client of a node that already has a replica of that group. Returns the
-/// new member's entry in the membership.
+/// Makes the node at `endpoint` join a group. `existing_member` is a client of a node that already has a replica of that group.
+/// Returns the new member's entry in the membership.
 pub async fn add(
-    member: &Client,
+    existing_member: &Client,
     group_id: u32,
     endpoint: &str,
     raft_address: Option<&str>,
     role: Role,
     options: &Options,
 ) -> Result<MemberConfig, Error> {
-    let status = member.status(&[group_id.into()]).await?;
-    let new = NewMember::meet(endpoint, options, raft_address, role).await?;
+    let status = existing_member.status(&[group_id.into()]).await?;
+    let joining = NewMember::meet(endpoint, options, raft_address, role).await?;
     if let Some(group) = status.groups.iter().find(|group| group.port != 0) {
-        new.check_port(group).await?;
+        joining.check_port(group).await?;
     }
     let members = status.groups.into_iter().flat_map(|group| group.members);
-    // An invitation is a placeholder learner that was added by address before its node ran. The new node replaces it.
-    let (invited, members): (Vec<_>, Vec<_>) = members.partition(|other| {
+    // An invitation is a placeholder learner that was added by address before its node ran. The joining node replaces each invitation
+    // that has its address.
+    let (invitations, members): (Vec<_>, Vec<_>) = members.partition(|other| {
         Invitation::of(other.node_id).is_some()
             && other.role() == Role::Observer
-            && other.node_id != new.member.node_id
-            && (&other.host, other.port) == (&new.member.host, new.member.port)
+            && other.node_id != joining.member.node_id
+            && (&other.host, other.port) == (&joining.member.host, joining.member.port)
     });
-    let all = [members.as_slice(), std::slice::from_ref(&new.member)].concat();
+    let future_members = [members.as_slice(), std::slice::from_ref(&joining.member)].concat();
     // A node that is registered ("enrolled") in a cluster's metadata group refuses unregistered peers. If either node is
     // enrolled, all members are therefore enrolled first.
-    enrol_together("add", &[member, &new.client], &all, options).await?;
-    for MemberConfig { node_id, .. } in invited {
-        member.remove_member("add", group_id, node_id).await?;
+    enrol_together(
+        "add",
+        &[existing_member, &joining.client],
+        &future_members,
+        options,
+    )
+    .await?;
+    for MemberConfig { node_id, .. } in invitations {
+        existing_member
+            .remove_member("add", group_id, node_id)
+            .await?;
     }
-    new.join(group_id, members).await?;
-    Ok(new.member)
+    joining.join(group_id, members).await?;
+    Ok(joining.member)
 }
 
 /// Returns the membership entry for the node of `client`, from its status. `raft_address` overrides the node's own address.

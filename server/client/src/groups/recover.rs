@@ -1,8 +1,10 @@
 //! Recovers a group that has permanently lost its quorum. `group recover-quorum` first shows a plan, and executes it when the
 //! operator confirms it.
 //!
-//! The *survivors* are the members that remain. In the API's roles, a `Member` is a voter, an `Observer` is a learner, and a
-//! `Witness` votes but stores no data.
+//! The *survivors* are the members that remain. The *chosen survivor* is the one with data and the most complete log. It executes
+//! the recovery, and leads the group afterwards.
+//!
+//! In the API's roles, a `Member` is a voter, an `Observer` is a learner, and a `Witness` votes but stores no data.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +25,7 @@ pub struct Plan {
     pub group: u32,
     /// The node id and the replica status of each survivor, in ascending order of ids.
     pub survivors: Vec<(u32, GroupStatus)>,
-    /// The index in `survivors` of the node that will lead. It has the most complete log of all survivors with data.
+    /// The index in `survivors` of the chosen survivor, which will lead. It has the most complete log of all survivors with data.
     pub best: usize,
     /// The members that will be removed.
     pub lost: Vec<u32>,
@@ -105,6 +107,7 @@ fn last_entry(replica: &GroupStatus) -> (u64, u64) {
     (replica.last_term, replica.last_index)
 }
 
+/// Whether the replica stores the group's data. A witness never does, and a replica that is still joining does not yet.
 fn has_data(replica: &GroupStatus) -> bool {
     !matches!(
         replica.role(),
@@ -118,7 +121,7 @@ fn has_data(replica: &GroupStatus) -> bool {
 /// Such a rival makes the recovery unsafe. In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so
 /// both nodes would commit entries at the same indexes.
 fn electable_rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
-    let (chosen, replica) = survivors[best];
+    let (chosen, chosen_replica) = survivors[best];
     let others = || survivors.iter().filter(|(node, _)| *node != chosen);
     let can_win = |node: u32, candidate: &GroupStatus| {
         let members = candidate.members.iter();
@@ -126,13 +129,14 @@ fn electable_rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32
             .filter(|member| matches!(member.role(), MemberRole::Member | MemberRole::Witness))
             .map(|member| member.node_id)
             .collect();
+        // A voter grants its vote if the candidate's log is at least as up to date as its own. The candidate counts itself.
         let supporters = others().filter(|(id, voter)| {
             voters.contains(id) && last_entry(voter) <= last_entry(candidate)
         });
         has_data(candidate) && voters.contains(&node) && 2 * supporters.count() > voters.len()
     };
     others()
-        .filter(|(_, other)| other.membership_index != replica.membership_index)
+        .filter(|(_, other)| other.membership_index != chosen_replica.membership_index)
         .find_map(|&(node, other)| can_win(node, other).then_some(node))
 }
 
@@ -159,25 +163,27 @@ impl Plan {
             })?);
         }
         // `leader_id` is 0 if a replica knows no leader.
-        if let Some((node, replica)) = replicas.iter().find(|(_, r)| r.leader_id != 0) {
+        if let Some((node, replica)) = replicas.iter().find(|(_, replica)| replica.leader_id != 0) {
             return Err(format!(
                 "node {node} says that node {} leads group {group}: it has a quorum, or had one a moment ago. \
                  Nothing is to be recovered; use `multiraft group remove` for members that are lost",
                 replica.leader_id
             ));
         }
-        let usable = survivor_replicas
+        let survivors_with_data = survivor_replicas
             .iter()
             .enumerate()
-            .filter(|(_, (_, r))| has_data(r));
+            .filter(|(_, (_, replica))| has_data(replica));
         // Of several survivors with equal logs, the first is chosen.
-        let best = usable.max_by_key(|(index, (_, r))| (last_entry(r), std::cmp::Reverse(*index)));
-        let (best, &(_, replica)) = best.ok_or_else(|| {
+        let best = survivors_with_data
+            .max_by_key(|(index, (_, replica))| (last_entry(replica), std::cmp::Reverse(*index)));
+        let (best, &(_, chosen)) = best.ok_or_else(|| {
             format!("none of the survivors has the data of group {group}: restore it from a backup")
         })?;
+        // A node that responds, but is not listed as a survivor, may have entries that the recovery would lose.
         if let Some((node, longer)) = replicas
             .iter()
-            .find(|(_, r)| has_data(r) && last_entry(r) > last_entry(replica))
+            .find(|(_, replica)| has_data(replica) && last_entry(replica) > last_entry(chosen))
         {
             return Err(format!(
                 "node {node} answers and has a more complete log (entry {} of term {}) than all survivors: \
@@ -189,7 +195,7 @@ impl Plan {
         // supply the missing entries.
         if let Some((witness, ahead)) = survivor_replicas
             .iter()
-            .find(|(_, r)| last_entry(r) > last_entry(replica))
+            .find(|(_, replica)| last_entry(replica) > last_entry(chosen))
         {
             return Err(format!(
                 "node {witness} has entry {} of term {}, which no survivor with data has: leave node {witness} out of \
@@ -204,7 +210,7 @@ impl Plan {
                 survivor_replicas[best].0
             ));
         }
-        let members = replica.members.iter().map(|member| member.node_id);
+        let members = chosen.members.iter().map(|member| member.node_id);
         let lost: Vec<u32> = members.filter(|id| !survivors.contains(id)).collect();
         Ok(Self {
             group,

@@ -4,6 +4,8 @@
 //! changes: a watch of all keys in the etcd ─▶ one request to the group for each revision
 //! leases:  compared periodically ─▶ granted, revoked and kept alive in the group
 //! ```
+//! When the operator stops the command, a *final catch-up* replays the remaining changes, until the etcd no longer changes.
+//!
 //! Invariants:
 //! - The group's newest revision equals the etcd revision that [`Follower`] has last replayed. Any other revision in a response
 //!   means that another client writes to the group, and the replication stops.
@@ -39,7 +41,7 @@ mod watch;
 pub use leases::Leases;
 
 /// How often leases and compactions are synchronised, and the progress is reported.
-const REPORT_PERIOD: Duration = Duration::from_secs(5);
+const SYNC_PERIOD: Duration = Duration::from_secs(5);
 /// How often the progress is reported while the group is up to date.
 const IDLE_REPORT_PERIOD: Duration = Duration::from_secs(60);
 /// The delay before a request is retried, or a connection is reopened.
@@ -47,7 +49,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(500);
 /// How long the final catch-up may go without progress.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the etcd may keep changing during the final catch-up before the operator is warned.
-const WARN_PERIOD: Duration = Duration::from_secs(10);
+const STILL_WRITTEN_WARNING_DELAY: Duration = Duration::from_secs(10);
 /// How long the etcd must stay unchanged before its newest revision counts as the last one.
 const FINAL_IDLE_TIME: Duration = Duration::from_secs(1);
 
@@ -91,9 +93,10 @@ pub struct Follower {
     source: Source,
     /// The task that keeps the group's leases alive.
     leases: Leases,
-    /// The leases that were granted with a guessed TTL, because they had already ended in the etcd.
+    /// The leases that the group has with a guessed TTL. A replayed event used them when they had already ended in the etcd, which
+    /// then no longer reports their TTL.
     guessed_leases: BTreeSet<i64>,
-    /// The cached connection to the etcd for TTL lookups. Each event that uses one of `guessed_leases` causes a lookup.
+    /// The connection to the etcd for TTL lookups. It stays open, because each event that uses one of `guessed_leases` causes a lookup.
     lease_link: Option<Link>,
     /// The stop signal. The first notification starts the final catch-up, which replays the etcd's remaining changes and then ends
     /// the replication. A second notification aborts that catch-up.
@@ -103,7 +106,7 @@ pub struct Follower {
     /// The group's current revision.
     group_revision: i64,
     /// The etcd's newest known revision.
-    newest: i64,
+    source_revision: i64,
     /// The revision at which the group was last compacted.
     compacted: i64,
     /// The time of the last progress report, and whether the group was behind then.
@@ -128,7 +131,7 @@ impl Follower {
             stop: Arc::default(),
             on_progress: |_, _| {},
             group_revision: 0,
-            newest: 0,
+            source_revision: 0,
             compacted: 0,
             last_report: None,
         })
@@ -136,16 +139,17 @@ impl Follower {
 
     /// Replays each change after the revision `from` in the group, until [`Self::stop`] is notified. Returns the last revision.
     pub async fn follow(mut self, from: i64) -> Result<i64, Error> {
-        (self.group_revision, self.newest) = (from, from);
+        (self.group_revision, self.source_revision) = (from, from);
         let mut watch = Watch::start(self.source.clone(), from + 1, self.target.clone());
-        let mut report_timer = tokio::time::interval(REPORT_PERIOD);
+        let mut report_timer = tokio::time::interval(SYNC_PERIOD);
         loop {
             tokio::select! {
                 () = self.stop.notified() => return self.final_catch_up(watch).await,
                 changes = watch.next() => self.replay_changes(changes?).await?,
                 _ = report_timer.tick() => {
                     self.report_progress();
-                    // The error is not reported here. If the etcd is unreachable, the watch reports that.
+                    // A failure may come from either side. A failing node of the group is replaced by another one. An unreachable
+                    // etcd is reported by the watch, so no warning is needed here.
                     if self.sync_leases().await.and(self.compact().await).is_err() {
                         self.switch_node().await;
                     }
@@ -155,23 +159,26 @@ impl Follower {
     }
 
     /// Runs the final catch-up after the etcd's clients have stopped, and returns the last revision.
+    ///
+    /// Each iteration reads the etcd's revision, and replays the changes up to it. The loop ends when the group is up to date both
+    /// before and after a pause of `FINAL_IDLE_TIME`. The pause is needed because expiring leases still change the etcd.
     async fn final_catch_up(mut self, mut watch: Watch) -> Result<i64, Error> {
-        let mut report_timer = tokio::time::interval(REPORT_PERIOD);
-        let mut is_source_idle = false;
-        // The time at which the group first caught up. It is reset with each warning that the etcd still changes.
-        let mut caught_up_at: Option<Instant> = None;
+        let mut report_timer = tokio::time::interval(SYNC_PERIOD);
+        let mut has_paused = false;
+        // The end of the first iteration, or of the last iteration that has warned that the etcd still changes.
+        let mut warning_timer_start: Option<Instant> = None;
         loop {
-            let last = self.newest_in_source().await?;
-            self.newest = self.newest.max(last);
-            if self.group_revision == last && is_source_idle {
+            let last = self.fetch_source_revision().await?;
+            self.source_revision = self.source_revision.max(last);
+            let is_up_to_date = self.group_revision == last;
+            if is_up_to_date && has_paused {
                 break;
             }
-            // Wait for a quiet period, because expiring leases still change the etcd after its clients have stopped.
-            is_source_idle = self.group_revision == last;
-            if is_source_idle {
+            has_paused = is_up_to_date;
+            if is_up_to_date {
                 tokio::time::sleep(FINAL_IDLE_TIME).await;
-            } else if caught_up_at
-                .take_if(|at| at.elapsed() >= WARN_PERIOD)
+            } else if warning_timer_start
+                .take_if(|at| at.elapsed() >= STILL_WRITTEN_WARNING_DELAY)
                 .is_some()
             {
                 self.target
@@ -181,8 +188,8 @@ impl Follower {
             while self.group_revision < last {
                 let behind = format!("the etcd is at {last}");
                 tokio::select! {
-                    () = self.stop.notified() => return Err(self.incomplete(&behind)),
-                    () = tokio::time::sleep_until(deadline) => return Err(self.incomplete(&behind)),
+                    () = self.stop.notified() => return Err(self.catch_up_error(&behind)),
+                    () = tokio::time::sleep_until(deadline) => return Err(self.catch_up_error(&behind)),
                     _ = report_timer.tick() => self.report_progress(),
                     changes = watch.next() => {
                         self.replay_changes(changes?).await?;
@@ -190,10 +197,10 @@ impl Follower {
                     }
                 }
             }
-            caught_up_at.get_or_insert_with(Instant::now);
+            warning_timer_start.get_or_insert_with(Instant::now);
         }
         self.finish_leases().await?;
-        let reached = self.revision().await?;
+        let reached = self.fetch_group_revision().await?;
         if reached != self.group_revision {
             return Err(self.foreign_write_error(reached, self.group_revision));
         }
@@ -202,7 +209,7 @@ impl Follower {
     }
 
     /// Returns the etcd's newest revision, and retries for a while if the etcd does not respond.
-    async fn newest_in_source(&mut self) -> Result<i64, Error> {
+    async fn fetch_source_revision(&mut self) -> Result<i64, Error> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
             let lookup = async { self.source.connect().await?.revision().await };
@@ -235,15 +242,15 @@ impl Follower {
     /// Sleeps before a retry. Fails with the reason `why` if the deadline passes or a stop is requested.
     async fn sleep_before_retry(&mut self, deadline: Instant, why: &str) -> Result<(), Error> {
         tokio::select! {
-            () = self.stop.notified() => Err(self.incomplete(why)),
-            () = tokio::time::sleep_until(deadline) => Err(self.incomplete(why)),
+            () = self.stop.notified() => Err(self.catch_up_error(why)),
+            () = tokio::time::sleep_until(deadline) => Err(self.catch_up_error(why)),
             () = tokio::time::sleep(RETRY_PERIOD) => Ok(()),
         }
     }
 
     /// Reports how far the group is behind. While the group stays up to date, it reports only once per `IDLE_REPORT_PERIOD`.
     fn report_progress(&mut self) {
-        let is_behind = self.group_revision < self.newest;
+        let is_behind = self.group_revision < self.source_revision;
         let must_report = self.last_report.is_none_or(|(reported_at, was_behind)| {
             is_behind || was_behind || reported_at.elapsed() >= IDLE_REPORT_PERIOD
         });
@@ -251,11 +258,14 @@ impl Follower {
             return;
         }
         self.last_report = Some((Instant::now(), is_behind));
-        (self.on_progress)(self.group_revision, self.newest - self.group_revision);
+        (self.on_progress)(
+            self.group_revision,
+            self.source_revision - self.group_revision,
+        );
     }
 
     async fn replay_changes(&mut self, changes: Changes) -> Result<(), Error> {
-        self.newest = self.newest.max(changes.newest);
+        self.source_revision = self.source_revision.max(changes.newest);
         for events in changes
             .events
             .chunk_by(|one, next| revision_of(one) == revision_of(next))
@@ -266,7 +276,7 @@ impl Follower {
                 continue;
             }
             if revision != self.group_revision + 1 {
-                return Err(self.refuse(&format!(
+                return Err(self.import_error(&format!(
                     "the etcd does not tell what revision {} has changed: does its user have the role `root`?",
                     self.group_revision + 1
                 )));
@@ -295,7 +305,7 @@ impl Follower {
                 .send_until_applied(revision, ReplayRequest::Txn(txn))
                 .await;
         }
-        // The events do not fit one transaction. They may be the deletions of a revoked lease.
+        // The events do not fit one transaction. If they delete exactly the keys of one lease, revoking that lease has the same effect.
         if let Some(lease) = self.revoked_lease(events).await? {
             self.send_until_applied(revision, ReplayRequest::Revoke(lease))
                 .await?;
@@ -307,14 +317,16 @@ impl Follower {
         let deleted = || events.iter().filter(|event| is_deletion(event)).map(key_of);
         let (first, last) = (deleted().min(), deleted().max());
         let end = [&last.unwrap_or_default()[..], b"\0"].concat();
-        let present = self.keys(first.unwrap_or_default(), end.into()).await?;
-        let present: BTreeSet<Bytes> = present.kvs.into_iter().map(|kv| kv.key).collect();
-        let txn = replay::transaction_with_ranges(revision, events, present).ok_or_else(|| {
-            self.refuse(&format!(
-                "revision {revision} changes {} keys, more than one transaction of a group can",
-                events.len()
-            ))
-        })?;
+        let existing_keys = self.keys(first.unwrap_or_default(), end.into()).await?;
+        let existing_keys: BTreeSet<Bytes> =
+            existing_keys.kvs.into_iter().map(|kv| kv.key).collect();
+        let txn =
+            replay::transaction_with_ranges(revision, events, existing_keys).ok_or_else(|| {
+                self.import_error(&format!(
+                    "revision {revision} changes {} keys, more than one transaction of a group can",
+                    events.len()
+                ))
+            })?;
         self.send_until_applied(revision, ReplayRequest::Txn(txn))
             .await
     }
@@ -366,7 +378,7 @@ impl Follower {
                             self.grant_from_source(id).await?;
                         }
                     }
-                    self.revision().await?
+                    self.fetch_group_revision().await?
                 }
                 // The outcome is unknown. The group's revision shows whether the request has taken effect.
                 Err(status) if is_transient(&status) => {
@@ -375,11 +387,13 @@ impl Follower {
                         self.compact().await.ok();
                     }
                     self.recover_from_transient(&status).await?;
-                    self.revision().await?
+                    self.fetch_group_revision().await?
                 }
                 Err(status) => {
                     let why = status.message();
-                    return Err(self.refuse(&format!("it refuses revision {revision}: {why}")));
+                    return Err(
+                        self.import_error(&format!("it refuses revision {revision}: {why}"))
+                    );
                 }
             };
             if reached == revision {
@@ -393,7 +407,7 @@ impl Follower {
     }
 
     /// Returns the group's current revision, from the header of a minimal read.
-    async fn revision(&mut self) -> Result<i64, Error> {
+    async fn fetch_group_revision(&mut self) -> Result<i64, Error> {
         let response = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
         Ok(response.header.map_or(0, |header| header.revision))
     }
@@ -401,22 +415,22 @@ impl Follower {
     /// Returns the error for a group that has `reached` another revision than the expected `revision`. This shows that another client
     /// writes to the group.
     fn foreign_write_error(&self, reached: i64, revision: i64) -> Error {
-        self.refuse(&format!(
+        self.import_error(&format!(
             "it is at revision {reached} and not at {revision}: somebody else writes to it. It is no copy any more; \
              delete it and begin anew"
         ))
     }
 
     /// Returns the error for a final catch-up that ends early.
-    fn incomplete(&self, why: &str) -> Error {
-        self.refuse(&format!(
+    fn catch_up_error(&self, why: &str) -> Error {
+        self.import_error(&format!(
             "it has all up to revision {}, but {why}",
             self.group_revision
         ))
     }
 
     /// Returns the error that ends the import, with the group's name and the reason `why`.
-    fn refuse(&self, why: &str) -> Error {
+    fn import_error(&self, why: &str) -> Error {
         refused(format!("group {}: {why}", self.display_name))
     }
 
@@ -451,7 +465,7 @@ impl Follower {
         loop {
             tokio::select! {
                 () = self.stop.notified() => {
-                    return Err(self.refuse(&format!(
+                    return Err(self.import_error(&format!(
                         "it is at revision {} or one later, and does not answer: {message}",
                         self.group_revision
                     )));

@@ -1,4 +1,6 @@
 //! Imports a group: uploads a snapshot to one node, which starts a new group from it.
+//!
+//! The upload is one stream of requests. A *header* names the group and has the import's options. The parts of the snapshot follow.
 
 use std::time::Duration;
 
@@ -58,7 +60,7 @@ impl Importer {
         send: impl FnOnce(Parts) -> S,
     ) -> Result<ImportResponse, E> {
         let (client, member_config) = (&self.client, self.member.clone());
-        let group = ImportRequest {
+        let header = ImportRequest {
             part: Some(Part::Group(GroupConfig {
                 group_id,
                 members: vec![member_config],
@@ -66,17 +68,17 @@ impl Importer {
             options: Some(options),
         };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // `--bump-revision` raises the revision of the imported data. An older node would silently ignore that option. The stream
-        // therefore starts with an extra request that has the options but no group, which an older node refuses.
-        let bump = group
+        // `--bump-revision` raises the revision of the imported data. An older node would silently ignore that option. With that
+        // option, the header is therefore preceded by a request without a group, which an older node refuses.
+        let options_with_bump = header
             .options
             .clone()
             .filter(|options| options.bump_revision > 0);
-        let bump = bump.map(|options| ImportRequest {
+        let version_check = options_with_bump.map(|options| ImportRequest {
             part: None,
             options: Some(options),
         });
-        for request in bump.into_iter().chain([group.clone()]) {
+        for request in version_check.into_iter().chain([header.clone()]) {
             sender
                 .try_send(request)
                 .expect("the queue has room for two");
@@ -90,9 +92,9 @@ impl Importer {
             response = &mut importing => response,
             result = send(sender) => {
                 if let Err(failure) = result {
-                    // A regular end of the stream would make the data look complete. The `group` request is therefore sent a second
-                    // time, which makes the node abort the import.
-                    let abort = async { tokio::join!(abort_sender.send(group), importing) };
+                    // A regular end of the stream would make the data look complete. The header is therefore sent a second time,
+                    // which makes the node abort the import.
+                    let abort = async { tokio::join!(abort_sender.send(header), importing) };
                     tokio::time::timeout(ABORT_TIMEOUT, abort).await.ok();
                     return Err(failure);
                 }

@@ -34,14 +34,17 @@ impl NewGroup {
         })
     }
 
-    /// Runs the whole import. `fill` uploads the snapshot for the given group id. `on_started` is called when the group runs on the
-    /// first node, and `on_joined` with the id of each node that joins. The other nodes join even if `on_started` fails.
+    /// Runs the whole import:
     ///
-    /// `follow` is set with `--follow`, which keeps copying changes from a running etcd. It has the etcd user, and the procedure
-    /// that replays the changes after the snapshot's revision.
+    /// 1. `upload` sends the snapshot to the first node, as the group with the given id.
+    /// 2. The group gets its name, and `on_started` is called.
+    /// 3. The other nodes join, even if `on_started` has failed. `on_joined` is called with the id of each.
+    ///
+    /// `follow` is set with `--follow`, which keeps copying changes from a running etcd. It has the etcd user, and a function that
+    /// replays the etcd's changes after the snapshot's revision. That replay runs concurrently with step 3.
     pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
         &self,
-        fill: impl FnOnce(Importer, u32, ImportOptions) -> F,
+        upload: impl FnOnce(Importer, u32, ImportOptions) -> F,
         on_started: impl FnOnce(&ImportResponse) -> Result<(), E>,
         on_joined: impl FnMut(u32),
         follow: Option<(User, impl AsyncFnOnce(Target, Leases, i64) -> Result<(), E>)>,
@@ -51,9 +54,9 @@ impl NewGroup {
         if let GroupRef::Name(name) = &self.group {
             options.name.clone_from(name);
         }
-        let response = fill(Importer::at(self.client.clone()).await?, group_id, options).await?;
+        let response = upload(Importer::at(self.client.clone()).await?, group_id, options).await?;
         let revision = response.backup.as_ref().map_or(0, |backup| backup.revision);
-        let following = follow.map(|(user, follow)| {
+        let replay = follow.map(|(user, replay_changes)| {
             let (group, options) = (group_id.into(), self.options.clone());
             let target = Target {
                 group,
@@ -62,7 +65,7 @@ impl NewGroup {
             };
             // Start renewing the imported leases at once, because they would otherwise begin to expire.
             let leases = Leases::keep(target.clone());
-            follow(target, leases, revision)
+            replay_changes(target, leases, revision)
         });
         // `name_group` takes the old name, which is empty here, and then the new one.
         if let GroupRef::Name(name) = &self.group
@@ -75,42 +78,42 @@ impl NewGroup {
             return Err(error.into());
         }
         let reported = on_started(&response);
-        self.join_others(group_id, on_joined, following)
+        self.join_others(group_id, on_joined, replay)
             .await
             .and(reported)
     }
 
-    /// Makes the nodes at the other endpoints join. `following` is the replay of the etcd's changes under `--follow`. The joins run
+    /// Makes the nodes at the other endpoints join. `replay` copies the etcd's changes under `--follow`. The joins run
     /// concurrently with that replay, and are cancelled when the replay ends.
     async fn join_others<E: From<Error>>(
         &self,
         group_id: u32,
         mut on_joined: impl FnMut(u32),
-        following: Option<impl Future<Output = Result<(), E>>>,
+        replay: Option<impl Future<Output = Result<(), E>>>,
     ) -> Result<(), E> {
         let others = &self.options.endpoints[1..];
-        let mut missing = others.to_vec();
-        let is_following = following.is_some();
+        let mut unjoined = others.to_vec();
+        let has_replay = replay.is_some();
         let joining = async {
             for endpoint in others {
                 match self.join(group_id, endpoint).await {
                     Ok(node_id) => {
-                        missing.retain(|missing| missing != endpoint);
+                        unjoined.retain(|other| other != endpoint);
                         on_joined(node_id);
                     }
                     Err(error) => self.options.warn(Warning::Failed(error)),
                 }
             }
             // This future must not end, because that would cancel the replay in the `select!` below.
-            if is_following {
+            if has_replay {
                 std::future::pending::<()>().await;
             }
         };
-        match following {
+        match replay {
             None => joining.await,
             // The replay cannot wait for the joins, because the source etcd may compact its history meanwhile.
-            Some(following) => tokio::select! {
-                followed = following => followed?,
+            Some(replay) => tokio::select! {
+                outcome = replay => outcome?,
                 () = joining => {}
             },
         }
@@ -119,7 +122,7 @@ impl NewGroup {
         if let Ok(Some(directory)) = Directory::find("import", &self.options).await {
             directory.wait_until_listed(&self.group).await;
         }
-        Ok(self.check_members(&missing)?)
+        Ok(self.check_members(&unjoined)?)
     }
 
     /// Adds the node at `endpoint` to the group, and returns its id. Waits for as long as the node needs to catch up.
@@ -135,12 +138,12 @@ impl NewGroup {
     }
 
     /// Fails if some endpoints have not joined. Warns if the group has only one node.
-    fn check_members(&self, missing: &[String]) -> Result<(), Error> {
+    fn check_members(&self, unjoined: &[String]) -> Result<(), Error> {
         let (group, first) = (&self.group, self.client.endpoint());
         let add = format!("`multiraft group add {group} --new HOST:PORT --endpoint {first}`");
-        if !missing.is_empty() {
-            let missing = missing.join(", ");
-            let text = format!("group {group} runs, but not at {missing} yet: {add} adds a node");
+        if !unjoined.is_empty() {
+            let unjoined = unjoined.join(", ");
+            let text = format!("group {group} runs, but not at {unjoined} yet: {add} adds a node");
             return Err(refused(text));
         }
         if self.options.endpoints.len() == 1 {

@@ -140,7 +140,8 @@ impl Source {
                 let link = Link {
                     channel,
                     member: name.clone(),
-                    rotation: (self.rotation.clone(), position),
+                    rotation: self.rotation.clone(),
+                    position,
                     token: None,
                 };
                 link.log_in(self.user.as_ref()).await
@@ -159,9 +160,9 @@ impl Source {
         let mut maintenance =
             MaintenanceClient::new(link.channel.clone()).max_decoding_message_size(usize::MAX);
         let request = link.request(SnapshotRequest {});
-        let mut parts = link.message(maintenance.snapshot(request).await)?;
+        let mut parts = link.message_or_fail_over(maintenance.snapshot(request).await)?;
         while let Some(part) = parts.next().await {
-            let part = part.map_err(|status| link.failure(&status))?;
+            let part = part.map_err(|status| link.fail_over(&status))?;
             if sender.send(data_part(part.blob.to_vec())).await.is_err() {
                 break;
             }
@@ -175,8 +176,9 @@ pub(super) struct Link {
     channel: Channel,
     /// The member's URL, for error messages.
     member: String,
-    /// The shared counter, and its value when this member was selected.
-    rotation: (Rotation, usize),
+    rotation: Rotation,
+    /// The value of `rotation` when this member was selected.
+    position: usize,
     token: Option<MetadataValue<Ascii>>,
 }
 
@@ -188,7 +190,7 @@ impl Link {
                 password: password.clone(),
             });
             let mut auth = AuthClient::new(self.channel.clone());
-            let response = self.message(auth.authenticate(request).await)?;
+            let response = self.message_or_fail_over(auth.authenticate(request).await)?;
             self.token = response.token.parse().ok();
         }
         Ok(self)
@@ -203,21 +205,20 @@ impl Link {
         request
     }
 
-    /// Like [`Self::refusal`], with the message of a failed call as the reason.
-    pub(super) fn failure(&self, status: &Status) -> Error {
-        self.refusal(status.message())
+    /// Like [`Self::fail_over_with`], with the message of a failed call as the reason.
+    pub(super) fn fail_over(&self, status: &Status) -> Error {
+        self.fail_over_with(status.message())
     }
 
-    /// Returns the message of a response, or converts its status into an error.
-    fn message<T>(&self, response: Result<Response<T>, Status>) -> Result<T, Error> {
-        let response = response.map_err(|status| self.failure(&status))?;
+    /// Returns the message of a response, or passes its error status to [`Self::fail_over`].
+    fn message_or_fail_over<T>(&self, response: Result<Response<T>, Status>) -> Result<T, Error> {
+        let response = response.map_err(|status| self.fail_over(&status))?;
         Ok(response.into_inner())
     }
 
-    /// Returns an error with this reason, and makes the next connection go to another member.
-    pub(super) fn refusal(&self, why: &str) -> Error {
-        let (rotation, position) = &self.rotation;
-        rotation.advance(*position);
+    /// Makes the next connection go to another member, and returns an error with this reason.
+    pub(super) fn fail_over_with(&self, why: &str) -> Error {
+        self.rotation.advance(self.position);
         refused(format!("the etcd at {}: {why}", self.member))
     }
 
@@ -230,7 +231,7 @@ impl Link {
     /// Returns the etcd's newest revision, by a linearizable read.
     pub(super) async fn revision(&self) -> Result<i64, Error> {
         let header = self.header_at(0).await;
-        let header = header.map_err(|status| self.failure(&status))?;
+        let header = header.map_err(|status| self.fail_over(&status))?;
         Ok(header.map_or(0, |header| header.revision))
     }
 
@@ -250,7 +251,7 @@ impl Link {
     pub(super) async fn auth_revision(&self) -> Result<u64, Error> {
         let request = self.request_with_timeout(AuthStatusRequest {});
         let mut auth = AuthClient::new(self.channel.clone());
-        let response = self.message(auth.auth_status(request).await)?;
+        let response = self.message_or_fail_over(auth.auth_status(request).await)?;
         Ok(response.auth_revision)
     }
 
@@ -258,7 +259,7 @@ impl Link {
     pub(super) async fn leases(&self) -> Result<Vec<i64>, Error> {
         let request = self.request_with_timeout(LeaseLeasesRequest {});
         let mut lease = LeaseClient::new(self.channel.clone());
-        let response = self.message(lease.lease_leases(request).await)?;
+        let response = self.message_or_fail_over(lease.lease_leases(request).await)?;
         Ok(response.leases.into_iter().map(|lease| lease.id).collect())
     }
 
@@ -266,7 +267,7 @@ impl Link {
     pub(super) async fn lease_seconds(&self, id: i64) -> Result<Option<i64>, Error> {
         let request = self.request_with_timeout(LeaseTimeToLiveRequest { id, keys: false });
         let mut lease = LeaseClient::new(self.channel.clone());
-        let response = self.message(lease.lease_time_to_live(request).await)?;
+        let response = self.message_or_fail_over(lease.lease_time_to_live(request).await)?;
         Ok(granted_seconds(&response))
     }
 
@@ -290,21 +291,22 @@ impl Link {
         let mut client =
             WatchClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX);
         Ok(WatchStream {
-            responses: self.message(client.watch(request).await)?,
+            responses: self.message_or_fail_over(client.watch(request).await)?,
             _requests: sender,
         })
     }
 
-    /// Returns the revision up to which the etcd is compacted, if that is later than `known`, the last value that the caller has seen.
+    /// Returns the etcd's compacted revision if it has risen above `known`, the last value that the caller has seen.
     ///
-    /// A watch from revision 1 reports the compacted revision. On an etcd that was never compacted, that watch would read the
-    /// whole history, and block writes meanwhile. A cheap read at `known` therefore first checks for a new compaction.
+    /// etcd reports its compacted revision when it cancels a watch that starts before that revision, so this method watches from
+    /// revision 1. On an etcd that was never compacted, that watch would read the whole history, and block writes meanwhile. A cheap
+    /// read at `known` therefore comes first. It fails as compacted only if there is a new compaction.
     pub(super) async fn compacted(&self, known: i64) -> Result<Option<i64>, Error> {
         match self.header_at(known.max(1)).await {
             Ok(_) => return Ok(None),
             // The etcd has a newer compaction, whose revision the watch below finds.
             Err(status) if EtcdError::Compacted.matches(&status) => {}
-            Err(status) => return Err(self.failure(&status)),
+            Err(status) => return Err(self.fail_over(&status)),
         }
         let mut stream = self.watch(1).await?;
         let lookup = tokio::time::timeout(CALL_TIMEOUT, async {
@@ -313,7 +315,7 @@ impl Link {
                     // This response only confirms the watch. The next one reports the compaction.
                     Ok(response) if response.created && !response.canceled => {}
                     Ok(response) => return Ok(Some(response.compact_revision)),
-                    Err(status) => return Err(self.failure(&status)),
+                    Err(status) => return Err(self.fail_over(&status)),
                 }
             }
         });

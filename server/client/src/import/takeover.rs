@@ -57,15 +57,28 @@ pub fn import_quorum(voters: u32, active_nodes: usize) -> usize {
     active_nodes.min(voters as usize) / 2 + 1
 }
 
+/// One of the import's two requests to the directory.
+#[derive(Clone, Copy)]
+enum Step {
+    /// Creates the record of the new group, whose data the node `importer` will receive.
+    Record { importer: u32 },
+    /// Assigns the filled group to the tenant.
+    Assign { group_id: u32, first_revision: i64 },
+}
+
 impl Takeover {
-    /// Fails early, before any change, if the directory would refuse the import. `present` has the cluster's groups.
-    pub fn check(&self, directory: &Directory, present: &[GroupRecord]) -> Result<(), Error> {
+    /// Fails early, before any change, if the directory would refuse the import. `cluster_groups` has the records of all groups.
+    pub fn check(
+        &self,
+        directory: &Directory,
+        cluster_groups: &[GroupRecord],
+    ) -> Result<(), Error> {
         let (Target::Live(group) | Target::Absent(group)) = &self.target;
         let has_same_name = |other: &&GroupRecord| {
             matches!(other.state(), State::Creating | State::Active) && other.name == group.name
         };
         let needs_free_name = matches!(self.target, Target::Absent(_)) && !group.name.is_empty();
-        if let Some(holder) = present
+        if let Some(holder) = cluster_groups
             .iter()
             .find(has_same_name)
             .filter(|_| needs_free_name)
@@ -73,10 +86,17 @@ impl Takeover {
             let (name, id) = (escape(group.name.as_bytes()), holder.group_id);
             return Err(directory.refused(format!("the name {name} is taken by group {id}")));
         }
-        let default = directory.survey.cluster.unwrap_or_default().default_voters;
+        let default_voters = directory.survey.cluster.unwrap_or_default().default_voters;
         // The cluster chooses the members of a managed group, and the operator chooses those of a pinned group.
         let is_managed = group.voters != 0 && !group.is_pinned;
-        check_nodes(directory, if is_managed { group.voters } else { default })
+        check_nodes(
+            directory,
+            if is_managed {
+                group.voters
+            } else {
+                default_voters
+            },
+        )
     }
 
     /// Returns the options for the import. Its first revision is `bump_revision` above the tenant's highest revision. `known` is a
@@ -91,6 +111,7 @@ impl Takeover {
             Target::Live(group) => (group, self.highest_revision(directory, group).await?),
             Target::Absent(group) => (group, 0),
         };
+        // The node raises the snapshot's revision to at least `least_revision`, and then adds `bump_revision`.
         Ok(ImportOptions {
             name: group.name.clone(),
             bump_revision,
@@ -106,9 +127,9 @@ impl Takeover {
         fill: impl FnOnce(u32) -> F,
         on_progress: impl FnMut(&Progress),
     ) -> Result<Changed, E> {
-        // Step 1: record the new group in the directory. `(0, 0)` says that the group has no id and no first revision yet.
+        // Step 1: record the new group in the directory.
         let new = self
-            .send_step(directory, importer, (0, 0))
+            .send_step(directory, Step::Record { importer })
             .await?
             .groups
             .pop()
@@ -133,9 +154,11 @@ impl Takeover {
             }
         };
         // Step 3: assign the group to the tenant.
-        let mut changed = self
-            .send_step(directory, 0, (new.group_id, revision))
-            .await?;
+        let assignment = Step::Assign {
+            group_id: new.group_id,
+            first_revision: revision,
+        };
+        let mut changed = self.send_step(directory, assignment).await?;
         for group in changed
             .groups
             .iter()
@@ -152,16 +175,16 @@ impl Takeover {
         Ok(changed)
     }
 
-    /// Sends one of the import's two requests to the directory. Unused arguments are 0.
-    ///
-    /// The first request names the `importer` node, and creates the new group's record. The second names that group and its first
-    /// revision, and assigns the group to the tenant.
-    async fn send_step(
-        &self,
-        directory: &Directory,
-        importer: u32,
-        (import_id, first_revision): (u32, i64),
-    ) -> Result<Changed, Error> {
+    /// Sends one of the import's two requests to the directory.
+    async fn send_step(&self, directory: &Directory, step: Step) -> Result<Changed, Error> {
+        // Both steps use the same message type. The fields of the other step are 0.
+        let (importer, import_id, first_revision) = match step {
+            Step::Record { importer } => (importer, 0, 0),
+            Step::Assign {
+                group_id,
+                first_revision,
+            } => (0, group_id, first_revision),
+        };
         Ok(match &self.target {
             Target::Live(old) => {
                 let request = ReplaceGroupRequest {
@@ -192,13 +215,13 @@ impl Takeover {
             is_immediate: true,
             is_forced: true,
         };
-        let import = match directory.delete_group(deletion).await {
+        let outcome = match directory.delete_group(deletion).await {
             Ok(_) => "the import is undone".to_owned(),
             Err(error) => format!("the next attempt deletes {}: {error}", group_title(new)),
         };
         let text = match &self.target {
-            Target::Live(old) => format!("{} is unchanged, and {import}", group_title(old)),
-            Target::Absent(_) => import,
+            Target::Live(old) => format!("{} is unchanged, and {outcome}", group_title(old)),
+            Target::Absent(_) => outcome,
         };
         warn(directory, &text);
     }

@@ -24,11 +24,32 @@ pub struct Leases {
 
 #[derive(Default)]
 struct Renewals {
-    /// The TTL and the time of the last renewal, by lease id. Each renewal's response updates the TTL. A time of `None` makes the
-    /// lease due at once.
-    leases: BTreeMap<i64, (Duration, Option<Instant>)>,
+    /// The group's leases, by id.
+    leases: BTreeMap<i64, Lease>,
     /// Whether the leases from the imported snapshot have been listed and added to `leases`.
     has_listed_all: bool,
+}
+
+/// The renewal state of one lease.
+struct Lease {
+    /// The TTL, which the response to each renewal updates.
+    ttl: Duration,
+    /// The time of the last renewal. `None` makes the lease due at once.
+    renewed_at: Option<Instant>,
+}
+
+impl Lease {
+    /// Returns a lease that is due for a renewal at once.
+    fn due(ttl: Duration) -> Self {
+        Self {
+            ttl,
+            renewed_at: None,
+        }
+    }
+
+    fn needs_renewal(&self, now: Instant) -> bool {
+        self.renewed_at.is_none_or(|at| now >= at + self.ttl / 3)
+    }
 }
 
 impl Leases {
@@ -63,7 +84,7 @@ impl Leases {
     /// Starts to renew a lease that was just granted in the group.
     pub(super) fn add(&self, id: i64, seconds: i64) {
         let ttl = Duration::from_secs(seconds.unsigned_abs());
-        self.renewals.lock().leases.insert(id, (ttl, None));
+        self.renewals.lock().leases.insert(id, Lease::due(ttl));
     }
 
     /// Stops renewing a lease that was revoked in the group.
@@ -73,8 +94,8 @@ impl Leases {
 
     /// Makes all leases due for a renewal, so that the clients that hold them get a full TTL to switch to the group.
     pub(super) fn renew_all(&self) {
-        for (_, renewed) in self.renewals.lock().leases.values_mut() {
-            *renewed = None;
+        for lease in self.renewals.lock().leases.values_mut() {
+            lease.renewed_at = None;
         }
     }
 
@@ -84,7 +105,7 @@ impl Leases {
         renewals
             .leases
             .values()
-            .all(|(_, renewed)| renewed.is_some())
+            .all(|lease| lease.renewed_at.is_some())
     }
 }
 
@@ -100,22 +121,19 @@ async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Res
         // that the leases with the shortest TTLs could expire.
         let mut renewals = renewals.lock();
         for lease in response.leases {
-            let unknown = (Duration::ZERO, None);
-            renewals.leases.entry(lease.id).or_insert(unknown);
+            let unknown_ttl = Lease::due(Duration::ZERO);
+            renewals.leases.entry(lease.id).or_insert(unknown_ttl);
         }
         renewals.has_listed_all = true;
     }
     loop {
         let now = Instant::now();
-        let needs_renewal = |(ttl, renewed): &(Duration, Option<Instant>)| {
-            renewed.is_none_or(|renewed| now >= renewed + *ttl / 3)
-        };
         let to_renew: Vec<i64> = {
             let renewals = renewals.lock();
             let to_renew = renewals
                 .leases
                 .iter()
-                .filter(|(_, lease)| needs_renewal(lease));
+                .filter(|(_, lease)| lease.needs_renewal(now));
             to_renew.map(|(id, _)| *id).collect()
         };
         if !to_renew.is_empty() {
@@ -131,7 +149,8 @@ async fn renew_until_failure(target: &Target, renewals: &Mutex<Renewals>) -> Res
                     // The lease has already expired. The `Follower` grants it again if the etcd still has it.
                     leases.remove(&response.id);
                 } else if let Some(lease) = leases.get_mut(&response.id) {
-                    *lease = (Duration::from_secs(response.ttl.unsigned_abs()), Some(now));
+                    lease.ttl = Duration::from_secs(response.ttl.unsigned_abs());
+                    lease.renewed_at = Some(now);
                 }
             }
         }

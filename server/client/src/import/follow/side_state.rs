@@ -19,20 +19,24 @@ use crate::etcd_error::EtcdError;
 
 /// The guessed TTL for a lease that the replayed events still use, but that has already ended in the etcd and so has no known TTL.
 /// A later event deletes the lease's keys.
-const ENDED_LEASE_SECONDS: i64 = 60;
+const GUESSED_TTL_SECONDS: i64 = 60;
 
 impl Follower {
     /// Grants a lease in the group, because an event of the etcd uses it.
     pub(super) async fn grant_from_source(&mut self, id: i64) -> Result<(), Error> {
         let seconds = self.source_lease_seconds(id).await?;
-        let ttl = seconds.unwrap_or(ENDED_LEASE_SECONDS);
+        let ttl = seconds.unwrap_or(GUESSED_TTL_SECONDS);
         self.grant(id, ttl).await?;
-        self.guessed_leases.extend(seconds.is_none().then_some(id));
+        if seconds.is_none() {
+            self.guessed_leases.insert(id);
+        }
         Ok(())
     }
 
-    /// Corrects a guessed TTL if the etcd has granted the same lease id again, by revoking the group's lease and granting it anew.
-    /// This is done only while the lease has no keys, because deleting keys would create a revision that the etcd does not have.
+    /// Corrects a guessed TTL. The real TTL becomes known if the etcd has meanwhile granted the same lease id again.
+    ///
+    /// A TTL cannot be changed, so the group's lease is revoked and granted anew. The correction waits until the lease has no keys,
+    /// because deleting them would create a revision that the etcd does not have.
     pub(super) async fn correct_guessed_ttl(&mut self, id: i64) -> Result<(), Error> {
         if !self.guessed_leases.contains(&id) {
             return Ok(());
@@ -129,6 +133,7 @@ impl Follower {
         // This connects to a member that passes a linearizable read. A stale member would return an old list of leases.
         let link = self.source.connect_current().await?;
         let in_source: BTreeSet<i64> = link.leases().await?.into_iter().collect();
+        // Revoke the leases that only the group has.
         for id in in_group.iter().filter(|id| !in_source.contains(id)) {
             let request = LeaseTimeToLiveRequest {
                 id: *id,
@@ -137,14 +142,9 @@ impl Follower {
             let request = self.client.group_request(&self.target.group, request);
             let mut lease = self.client.lease();
             let response = lease.lease_time_to_live(request);
+            let keys = self.client.answer("import", response).await?.keys;
             // A lease that still has keys is kept, because a later event of the etcd deletes them.
-            if self
-                .client
-                .answer("import", response)
-                .await?
-                .keys
-                .is_empty()
-            {
+            if keys.is_empty() {
                 let request = LeaseRevokeRequest { id: *id };
                 let request = self.client.group_request(&self.target.group, request);
                 match lease.lease_revoke(request).await {

@@ -72,7 +72,7 @@ async fn forward_changes(
     let mut stream = link.watch((*next - 1).max(1)).await?;
     loop {
         let response = stream.next().await;
-        let response = response.map_err(|status| link.failure(&status))?;
+        let response = response.map_err(|status| link.fail_over(&status))?;
         if response.compact_revision > 0 {
             let message = format!(
                 "the etcd may have forgotten a part of revision {next}, its history begins at {}: delete the group and \
@@ -84,7 +84,7 @@ async fn forward_changes(
             return Ok(());
         }
         if response.canceled {
-            return Err(link.refusal(&response.cancel_reason));
+            return Err(link.fail_over_with(&response.cancel_reason));
         }
         *has_warned = false;
         let newest = response.header.map_or(0, |header| header.revision);
