@@ -20,8 +20,8 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     // A directory id of 0 stands for no directory.
     let directory_id = catalog.cluster().map_or(0, |cluster| cluster.directory_id);
     let mut report = AdoptResponse::default();
-    // The replicas' descriptions (`Sighting`s), by group id and then by node id.
-    let mut replicas = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
+    // The replicas on the new nodes, by group id and then by node id. A `Sighting` is a replica's own account of its group.
+    let mut replicas_by_group = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
     // A node's incarnation is the random id of its data directory. It tells apart two nodes that use the same node id.
     let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
         .map(|node| (node.node_id, node.incarnation))
@@ -39,17 +39,18 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
         } else if catalog.node(id).is_none() {
             report.was_done = false;
             for replica in &description.groups {
-                let replicas_by_node = replicas.entry(replica.group_id).or_default();
+                let replicas_by_node = replicas_by_group.entry(replica.group_id).or_default();
                 replicas_by_node.insert(id, replica);
             }
         }
         report.nodes.push(node);
     }
+    // The adopted groups by name and by port, to find conflicts. The empty name and port 0 mean none.
     let (mut names, mut ports) = (BTreeMap::new(), BTreeMap::new());
-    for (&id, replicas) in &replicas {
+    for (&id, replicas) in &replicas_by_group {
         report
             .obstacles
-            .extend(id_conflict(catalog, id, replicas, &incarnations));
+            .extend(group_id_obstacle(catalog, id, replicas, &incarnations));
         // `configuration` is the log index of the replica's membership, so the highest one is the newest.
         let newest = replicas
             .values()
@@ -57,7 +58,9 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
         if let Some(replica) = newest
             && catalog.group(id).is_none()
         {
-            report.obstacles.extend(routing_conflict(catalog, replica));
+            report
+                .obstacles
+                .extend(name_or_port_obstacle(catalog, replica));
             names.entry(&replica.name).or_insert_with(Vec::new).push(id);
             let port = u16::try_from(replica.port).unwrap_or(0);
             ports.entry(port).or_insert_with(Vec::new).push(id);
@@ -72,13 +75,13 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
         .iter()
         .map(|(port, groups)| conflict_message("port", port, groups));
     report.conflicts = names.chain(ports).collect();
-    report.groups = u32::try_from(replicas.len()).unwrap_or(u32::MAX);
+    report.groups = u32::try_from(replicas_by_group.len()).unwrap_or(u32::MAX);
     report
 }
 
 /// Returns an obstacle if one of the cluster's groups already has the replica's name or port. The adopted group would otherwise
 /// receive calls from that group's clients.
-fn routing_conflict(catalog: &Catalog, replica: &Sighting) -> Option<String> {
+fn name_or_port_obstacle(catalog: &Catalog, replica: &Sighting) -> Option<String> {
     let (id, name, port) = (replica.group_id, &replica.name, replica.port);
     let named = catalog.named(name).first().copied();
     if let Some(other) = named.or_else(|| catalog.former_name_holder(name)) {
@@ -93,7 +96,7 @@ fn routing_conflict(catalog: &Catalog, replica: &Sighting) -> Option<String> {
 }
 
 /// Returns the reason why the replicas of group `id` cannot share one record, if there is one. `replicas` is keyed by node.
-fn id_conflict(
+fn group_id_obstacle(
     catalog: &Catalog,
     id: u32,
     replicas: &BTreeMap<u32, &Sighting>,
@@ -125,11 +128,11 @@ fn id_conflict(
             list(&other)
         ));
     }
-    // The group's membership must know each node with the data directory that the node has now.
+    // A membership records the incarnation of each member. Each must equal the incarnation that the node has now.
     let has_other_incarnation = |(node, in_membership): &(&u32, &u64)| {
         incarnations
             .get(node)
-            .is_some_and(|enrolled| enrolled != *in_membership)
+            .is_some_and(|current| current != *in_membership)
     };
     let (node, _) = newest.incarnations.iter().find(has_other_incarnation)?;
     Some(format!(

@@ -3,6 +3,9 @@
 //! The directory is the Raft group that stores a record for the cluster, for each node and for each group. Every node that is
 //! enrolled (registered) in the directory keeps a catalog. A deleted group keeps its record, even after its data is purged. A group
 //! that has not been deleted is called *live*.
+//!
+//! A *tenant* is the identity in a group's client certificates. It consists of the id of the directory that created it, and a tenant
+//! id. A new group has a tenant of its own, whose id equals the group id. A restore hands an existing tenant to another group.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -19,6 +22,9 @@ use tonic::Status;
 
 use crate::internal::{RECORDS_VERSION, tenant_of};
 use crate::record::{directory_group, is_directory, is_live, list, members, port};
+
+/// The id that stands for this cluster's own directory in the keys of `Catalog::by_tenant`.
+const THIS_DIRECTORY: u64 = 0;
 
 /// Returns the key that orders copies of the records from oldest to newest: the generation, then the revision.
 ///
@@ -38,8 +44,8 @@ pub struct Catalog {
     /// The live groups by name. Groups can share a name or a port only if they were bootstrapped by hand.
     by_name: BTreeMap<String, Vec<u32>>,
     by_port: BTreeMap<u16, Vec<u32>>,
-    /// The live groups that have taken over another group's tenant in a restore. A tenant is the identity in a group's client
-    /// certificates. The key identifies the tenant by a directory id and a tenant id. Directory id 0 means this directory.
+    /// The live groups that have taken over another group's tenant in a restore, by directory id and tenant id. The directory id is
+    /// `THIS_DIRECTORY` for a tenant that was created here.
     by_tenant: BTreeMap<(u64, u32), Vec<u32>>,
     /// The groups that have yet to commit a fence. A fence is the entry in a group's own log that makes its rename or deletion take
     /// effect.
@@ -67,7 +73,8 @@ impl Catalog {
 
     /// Applies an update. It has the changes after revision `records.since`, or all records if that revision is 0.
     ///
-    /// Returns `false` and changes nothing if the records are stale, leave a gap, or belong to another directory or history.
+    /// Returns `false` and changes nothing if the records are stale, leave a gap, or belong to another directory. The same holds if
+    /// they contradict this catalog, which happens when a rolled-back directory has used the same revisions for other changes.
     pub fn apply(&mut self, records: Records) -> bool {
         let Some(new) = records.cluster else {
             return false;
@@ -99,10 +106,13 @@ impl Catalog {
             let named = self.by_name.entry(group.name.clone());
             named.or_default().push(id);
         }
-        // `by_tenant` omits a group that serves its original tenant, `(0, id)`, because that group is found by its id.
-        if is_live(&group) && tenant_of(&group, 0) != (0, id) && !is_directory(id) {
+        // `by_tenant` omits a group that serves its original tenant, because that group is found by its id.
+        if is_live(&group)
+            && tenant_of(&group, THIS_DIRECTORY) != (THIS_DIRECTORY, id)
+            && !is_directory(id)
+        {
             self.by_tenant
-                .entry(tenant_of(&group, 0))
+                .entry(tenant_of(&group, THIS_DIRECTORY))
                 .or_default()
                 .push(id);
         }
@@ -123,7 +133,7 @@ impl Catalog {
         };
         self.by_revision.remove(&(group.revision, id));
         remove_from_index(&mut self.by_name, &group.name, id);
-        remove_from_index(&mut self.by_tenant, &tenant_of(&group, 0), id);
+        remove_from_index(&mut self.by_tenant, &tenant_of(&group, THIS_DIRECTORY), id);
         self.pending.remove(&id);
         remove_from_index(&mut self.by_port, &port(&group).unwrap_or(0), id);
         for node in members(&group).filter(|_| group.state() != State::Purged) {
@@ -239,12 +249,18 @@ impl Catalog {
         self.by_name.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the live group that serves a tenant, which is the identity in a group's client certificates.
-    /// `directory` is the id of the directory that created the tenant. It may be this directory's own id.
+    /// Returns the live group that serves a tenant. `directory` is the id of the directory that created the tenant, and may be this
+    /// directory's own id.
     #[doc(hidden)]
     pub fn of_tenant_from(&self, directory: u64, tenant: u32) -> Option<&GroupRecord> {
         let own = self.cluster?.directory_id;
-        let key = (if directory == own { 0 } else { directory }, tenant);
+        let key_directory = if directory == own {
+            THIS_DIRECTORY
+        } else {
+            directory
+        };
+        let key = (key_directory, tenant);
+        // If no group has taken over the tenant, the candidate is the group whose id equals the tenant id.
         let successor = self.by_tenant.get(&key).and_then(|groups| groups.first());
         let group = self.group(successor.copied().unwrap_or(tenant));
         group.filter(|group| tenant_of(group, own) == (directory, tenant) && is_live(group))
@@ -255,7 +271,7 @@ impl Catalog {
         self.pending.iter().filter_map(|id| self.group(*id))
     }
 
-    /// Returns the group that had this name and may still serve calls under it, because its fence is pending.
+    /// Returns the group that had this name and may still serve calls under it, because it has not logged its rename or deletion yet.
     pub(crate) fn former_name_holder(&self, name: &str) -> Option<u32> {
         let reserves_name = |group: &&GroupRecord| {
             group

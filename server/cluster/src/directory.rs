@@ -6,7 +6,8 @@
 //! - Nodes send reports ([`Directory::observe`]). A report has `Sighting`s of groups that the node leads. A sighting is a group's
 //!   state as that group's leader sees it.
 //! - A timer calls [`Directory::tick`], which updates the records from the reports. It also runs the planner, which decides which
-//!   replicas move to which nodes.
+//!   replicas move to which nodes. A *move* adds, removes or replaces one voter. It is written into the group's record, and the group's
+//!   own leader carries it out.
 //!
 //! A method that returns a [`Change`] does not apply it. The caller writes the change to the directory's log in batches, and passes
 //! each batch to [`Directory::apply`]. After a failed write, the caller must build a new `Directory`.
@@ -65,16 +66,16 @@ pub struct Directory {
     catalog: Catalog,
     planner: Planner,
     now: Now,
-    /// The last report and its time, by node.
+    /// What the leader has learnt from each node's reports.
     node_statuses: BTreeMap<u32, NodeStatus>,
     /// The reported size of each group.
     group_bytes: BTreeMap<u32, u64>,
-    /// The newest report of each group, which the next tick processes.
+    /// The newest sighting of each group, which the next tick processes.
     sightings: BTreeMap<u32, Sighting>,
-    /// The replicas that a record lists but their node reports as missing, by group and node.
+    /// The replicas that a record lists but their node reports as missing, by group and node. The next tick processes them.
     ///
-    /// The value is the revision of the group's record that the reporting node has seen. It is `None` for a report that was already
-    /// checked against the record, and is kept until the group's current move has been undone.
+    /// - `Some(revision)` is a new report. It counts only if the group's record still has that revision.
+    /// - `None` is a report that has passed that check. It is kept because the group's current move must be undone first.
     missing_replicas: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
     unfit: BTreeMap<(u32, u32), UnfitVoter>,
@@ -160,12 +161,13 @@ impl Directory {
         let missing_replicas = std::mem::take(&mut report.absent);
         let unfit_voters = std::mem::take(&mut report.unfit);
         let node = report.node.as_ref().map_or(0, |node| node.node_id);
-        // The report refers to revisions of the node's copy of the records. Each recovery of the directory starts a new generation
-        // of the records, and revisions of different generations are not comparable.
+        // The report's data on groups refers to revisions of the node's catalog, whose version is `report.copy`. Each recovery of the
+        // directory starts a new generation of the records. Revisions of another generation are not comparable, so such data is dropped.
         let is_same_generation = report
             .copy
             .is_some_and(|copy| copy.generation == self.cluster().generation);
-        if !self.observe_node(report) || !is_same_generation {
+        let is_usable = self.observe_node(report);
+        if !is_usable || !is_same_generation {
             return false;
         }
         self.observe_unfit(node, unfit_voters);
@@ -180,8 +182,8 @@ impl Directory {
             self.missing_replicas.insert((group, node), Some(revision));
         }
         for sighting in sightings {
-            // After a forced quorum recovery, a group can have two leaders with divergent histories. A report is credible if it
-            // comes from the history that the record follows. Only a credible report may overwrite an earlier one.
+            // After a forced quorum recovery, a group can have two leaders with divergent histories. A sighting is credible if it comes
+            // from the history that the record should follow. One that is not credible is kept only while the group has no other.
             let record = self.catalog.group(sighting.group_id);
             if !self.sightings.contains_key(&sighting.group_id)
                 || record.is_none_or(|old| self.is_credible(old, &sighting))
@@ -197,7 +199,8 @@ impl Directory {
         self.now = now;
         self.update_planner_nodes();
         self.update_planner_unfit();
-        // A restore swaps an old group for a new one in a transaction of its own, so the other work waits for the next tick.
+        // A restore ends by swapping the old group for the restored one. That swap needs a transaction of its own, so the other work
+        // waits for the next tick.
         if let Some(change) = self.finish_sealed_replacement() {
             return change;
         }
@@ -261,7 +264,7 @@ impl Directory {
             cluster: Some(cluster),
             ..Change::default()
         };
-        // The operator confirms that the silent nodes are down, so that their replicas are replaced even after a mass failure.
+        // The planner replaces no replicas when many nodes have failed at once, unless the operator confirms that they are down.
         if request.confirms_failures {
             change.nodes = self.confirmed_failures();
             change.response.nodes.clone_from(&change.nodes);

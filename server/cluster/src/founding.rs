@@ -7,8 +7,9 @@
 //! A directory that has lost its quorum is recovered in the same way, from a surviving copy. Each recovery raises the directory's
 //! generation number.
 //!
-//! An operator may recover the directory in both halves of a network partition. The new generation and the next group ids therefore
-//! depend on the founder's id. Each half has 100,000 group ids of its own, and the higher generation wins when the halves meet.
+//! An operator may recover the directory in both halves of a network partition. Each founder therefore takes the new generation and
+//! the next group ids from a *lane* of its own, which its node id selects. A lane has 100,000 group ids that no other lane uses. The
+//! higher generation wins when the halves meet.
 
 use std::num::NonZeroU64;
 
@@ -24,16 +25,17 @@ use crate::record::{FIRST_GROUP_ID, directory_group};
 /// The default of `--dead-after`, the time without a report after which a node's replicas are replaced.
 const DEAD_AFTER_MILLIS: u64 = 600_000;
 const DEFAULT_VOTERS: u32 = 3;
-/// The number of group ids that a recovery skips. The lost directory may have allocated ids that no surviving copy has.
-const SKIPPED_IDS: u32 = 10_000_000;
+/// The size of a block of group ids. A recovery skips at least one whole block, because the lost directory may have allocated ids that
+/// no surviving copy has.
+const IDS_PER_BLOCK: u32 = 10_000_000;
 /// The number of disjoint sets ("lanes") of generations and group ids. A founder's node id selects its lane, much as Paxos
 /// proposers use disjoint ballot numbers. Without lanes:
 /// 1. a network splits, and each half is recovered without the other;
 /// 2. both halves allocate the same ids and revisions;
 /// 3. the halves meet, and merge their conflicting records.
 ///
-/// A machine that runs with `--seat` raises its node id by a fixed step with each new disk. The number of lanes is prime, so that
-/// those ids fall into different lanes.
+/// The number of lanes is prime because of `--seat`. With that flag, a machine's node id rises by 10,000 with each new disk. A prime
+/// number puts those ids into different lanes.
 const LANES: u32 = 97;
 
 /// Returns the record of the directory's own group, with the founder as its only voter.
@@ -92,10 +94,10 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     // `tenure` is the random id of the leadership period in which the revision was written. The new generation has had no leader yet.
     cluster.tenure = 0;
     // Skip at least one whole block of ids, and start at this lane's share of the next block.
-    let block = cluster.next_group_id.div_ceil(SKIPPED_IDS) + 1;
+    let block = cluster.next_group_id.div_ceil(IDS_PER_BLOCK) + 1;
     cluster.next_group_id = block
-        .saturating_mul(SKIPPED_IDS)
-        .saturating_add(lane * (SKIPPED_IDS / LANES));
+        .saturating_mul(IDS_PER_BLOCK)
+        .saturating_add(lane * (IDS_PER_BLOCK / LANES));
     for node in &mut records.nodes {
         // A node's `Wish` is its desired state. A retired founder becomes active again, because it may be the only survivor, and
         // the planner would add no voters to a directory that runs on a retired node.
@@ -103,8 +105,9 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
             node.set_wish(Wish::Active);
         }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
-            // A group's `outcasts` are the members that its quorum recovery has left out, and that must delete their replicas. A
-            // lost node may have rejoined the group in a change that no survivor knows of, so it is removed from that list.
+            // A group's `outcasts` are the members that its own quorum recovery has left out, and that must delete their replicas. The
+            // lost node is taken off these lists, because the entry may be stale: the node may have rejoined the group in a change that
+            // no survivor knows of.
             for group in &mut records.groups {
                 group.outcasts.retain(|outcast| *outcast != node.node_id);
             }
@@ -112,10 +115,11 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         }
     }
     for group in &mut records.groups {
-        // A deleted group's data is kept for a day. The value 0 restarts that day, because the lost directory may have undeleted the
-        // group.
+        // A deleted group's data is kept for a day, and the value 0 restarts that countdown. The lost directory may have undeleted the
+        // group in a change that no survivor knows of, so the operator needs the time to undelete it again.
         group.purge_in_millis = 0;
         if group.group_id == former_directory {
+            // The former directory's record keeps that generation's last revision, which later comparisons of histories need.
             group.set_state(State::Purged);
             group.revision = group.revision.max(last_revision);
         }

@@ -19,10 +19,12 @@ use super::groups::to_tombstone;
 use crate::record::{is_sealed, label};
 use crate::{Change, is_live, list, members};
 
-/// Whether a change waits until the group has logged its fence, or takes effect at once without a fence (`--force`).
+/// Whether a change of a group's record waits for the group's fence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fencing {
+    /// The change is complete only when the group has logged its fence.
     Logged,
+    /// The change is complete at once (`--force`). A member that has not received the new record may keep serving.
     Forced,
 }
 
@@ -36,8 +38,8 @@ impl Fencing {
     }
 }
 
-/// Clears the record's pending fence. If the purge (the final removal of a deleted group's data) was waiting for that fence, the
-/// record is marked as purged.
+/// Clears the record's pending fence. A deletion can request a purge (the final removal of the group's data) right after its fence.
+/// In that case, the record is marked as purged.
 pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
     match group.pending.take() {
         Some(pending) if pending.purges => to_tombstone(group),
@@ -46,8 +48,10 @@ pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
 }
 
 impl Directory {
-    /// Returns the change from `old` to `new`. The new record gets a pending fence if the group is renamed, deleted, undeleted or
-    /// sealed, unless the change is forced or some node is too old for fences.
+    /// Returns the change from `old` to `new`.
+    ///
+    /// The new record gets a pending fence if the group is renamed, deleted, undeleted or sealed, or if an earlier fence is still
+    /// pending. It gets none if the change is forced, or if some node is too old for fences.
     pub(super) fn change_with_fence(
         &self,
         old: &GroupRecord,

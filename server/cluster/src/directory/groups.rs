@@ -10,7 +10,9 @@
 //! A restore loads a backup into a new group, the *import*. The import is the `successor` of the group that it replaces, and that
 //! group is its `predecessor`. The import takes over the *tenant*, which is the identity in the old group's client certificates.
 //!
-//! In a record, `voters` is the wanted number of voters, and `nodes` lists the current voters with data.
+//! In a record, `voters` is the wanted number of voters, and `nodes` lists the current voters with data. After the operator has lowered
+//! `voters`, `former_voters` remembers the previous number. The console warns about the group until that number is restored, or until
+//! the operator confirms the lower one. An id or a number of 0 means none.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -82,7 +84,7 @@ fn merged_policy(old: Option<Policy>, new: Option<Policy>) -> Policy {
 
 impl Directory {
     /// Finds an ordinary group. Fails for the directory's own group, which operators may not change.
-    pub(super) fn find_tenant_group(&self, group: &str) -> Result<&GroupRecord, Status> {
+    pub(super) fn find_ordinary_group(&self, group: &str) -> Result<&GroupRecord, Status> {
         let record = self.catalog.find(group)?;
         if is_directory(record.group_id) {
             return Err(Status::failed_precondition(format!(
@@ -301,7 +303,7 @@ impl Directory {
 
     /// Changes a group's name, policy, labels or placement.
     pub fn update_group(&self, request: &UpdateGroupRequest) -> Result<Change, Status> {
-        let old = self.find_tenant_group(&request.group)?;
+        let old = self.find_ordinary_group(&request.group)?;
         if !is_live(old) {
             return Err(Status::not_found(format!(
                 "group {} was deleted",
@@ -341,22 +343,27 @@ impl Directory {
         self.change_with_fence(old, new, Fencing::from_force_flag(request.is_forced))
     }
 
-    /// Returns the number of voters that the group has when the planner manages it. A pinned (manually placed) group with one
-    /// voter gets the cluster's default, if there are enough nodes.
+    /// Returns the wanted number of voters for a group that the planner manages, or is about to manage.
+    ///
+    /// For a pinned group, the number is derived from its current voters. A single voter becomes the cluster's default, if there are
+    /// enough nodes. Any other count becomes 3 or 5.
     pub(super) fn managed_voters(&self, group: &GroupRecord) -> u32 {
         let default = self.cluster().default_voters;
+        if !group.is_pinned {
+            return group.voters;
+        }
         match group.nodes.len() {
-            _ if !group.is_pinned => group.voters,
             1 if self.active_nodes().count() < default as usize => 1,
             1 => default,
-            // A managed group has 1, 3 or 5 voters.
             ..=3 => 3,
             _ => 5,
         }
     }
 
-    /// Sets the number of voters. If the number is lowered below three or below the cluster's default, `former_voters` keeps the
-    /// previous number, so that it can be restored later. Otherwise `former_voters` is 0.
+    /// Sets the wanted number of voters, and updates `former_voters`.
+    ///
+    /// `former_voters` is the number before it was first lowered, capped at three or at the cluster's default if that is higher.
+    /// It becomes 0 when the new number reaches that value.
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
         let normal_voters = self.cluster().default_voters.max(3);
         let former = group.former_voters.max(group.voters).min(normal_voters);
@@ -373,7 +380,8 @@ impl Directory {
         let name = label(group);
         let refuse = |why: String| Err(Status::failed_precondition(why));
         // A request that repeats the current number of voters, or pins a pinned group, confirms that a lowered number is intended.
-        if request.voters == group.voters || (group.is_pinned && request.is_pinned == Some(true)) {
+        let pins_again = group.is_pinned && request.is_pinned == Some(true);
+        if request.voters == group.voters || pins_again {
             group.former_voters = 0;
         }
         match request.is_pinned {
@@ -397,7 +405,8 @@ impl Directory {
             None => {}
         }
         if request.is_pinned == Some(false) {
-            // The group regains its former number of voters if there are enough nodes. `| 1` rounds that up to an odd number.
+            // Each request to unpin also restores the former number of voters, if there are enough nodes. `| 1` rounds that up to an odd
+            // number, because a pinned group may have had two or four.
             let former = std::mem::take(&mut group.former_voters) | 1;
             if former as usize <= self.active_nodes().count() {
                 group.voters = group.voters.max(former);
@@ -426,6 +435,7 @@ impl Directory {
         let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
         // A request gives the number of voters, their nodes, or both. 0 means that no number is given.
         let requested_voters = voters_or_default(request.voters, 0)?;
+        // The number of nodes takes precedence, and is validated in the same way.
         let voters = voters_or_default(destination_count, requested_voters)?;
         let has_duplicates = destination.len() != request.destination.len();
         let counts_differ = requested_voters != 0 && requested_voters != voters;
@@ -470,7 +480,7 @@ impl Directory {
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         // A name that no live group has refers to the most recently deleted group with that name.
-        let old = self.find_tenant_group(&request.group).or_else(|status| {
+        let old = self.find_ordinary_group(&request.group).or_else(|status| {
             let is_name_free = self.catalog.named(&request.group).is_empty();
             let last_deleted = self.last_deleted(&request.group, |group| !is_live(group));
             last_deleted
@@ -496,12 +506,13 @@ impl Directory {
 
     /// Reactivates a deleted group that has not been purged yet.
     pub fn undelete_group(&self, request: &UndeleteGroupRequest) -> Result<Change, Status> {
+        // A name refers to the most recently deleted group with that name, unless a restore has replaced that group.
         let last_deleted = self.last_deleted(&request.group, |group| {
             group.state() == State::Deleted && group.successor == 0
         });
         let old = match last_deleted.filter(|_| !request.group.is_empty()) {
             Some(group) => group,
-            None => self.find_tenant_group(&request.group)?,
+            None => self.find_ordinary_group(&request.group)?,
         };
         if old.state() == State::Purged {
             return Err(Status::not_found(format!(

@@ -7,9 +7,9 @@
 //!
 //! The rules are:
 //! - A recovery wins if it was run on a member that the record lists, because the operator has asked for that recovery.
-//! - Any other history is a *rival*. The directory then challenges the recorded voters to prove that they still have a quorum, by
-//!   committing one entry. If they do, the rival loses.
-//! - If they do not commit it within 30 s, a rival with a later history wins.
+//! - A recovery on nodes that the record does not list is a *rival*. The directory then *challenges* the recorded voters: it asks them
+//!   to commit one entry, which proves that they still have a quorum. If they do, the rival loses.
+//! - If they do not commit it within 30 s, the rival wins, provided that its epoch and membership are not older than the recorded ones.
 //!
 //! Without the challenge:
 //! 1. a node is cut off, and an operator recovers the group on it by mistake;
@@ -43,13 +43,21 @@ fn is_recorded_member(group: &GroupRecord, node: u32) -> bool {
 
 /// Whether the report refers to this version of the record. A report counts only for the version that its sender has seen, and never
 /// for a group whose data has been purged.
-fn refers_to_record(old: &GroupRecord, sighting: &Sighting) -> bool {
-    sighting.revision == old.revision && old.state() != State::Purged && same_group(old, sighting)
+fn refers_to_record(record: &GroupRecord, sighting: &Sighting) -> bool {
+    sighting.revision == record.revision
+        && record.state() != State::Purged
+        && same_group(record, sighting)
 }
 
-/// Updates the record from a credible report, which is a report from the winning history. The nodes that the report proves to be in
-/// another history become outcasts: those of `rival`, and after a new recovery the recorded members that it has left out.
-pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, rival: Option<Rival>) {
+/// Updates the record from a credible report, which is a report from the winning history. These nodes become outcasts, unless the
+/// report lists them as members:
+/// - the nodes of `rival`, which has lost;
+/// - the recorded members, if the report shows a recovery that the record lacks. The record then also gets the new epoch.
+pub(super) fn record_outcasts_and_epoch(
+    group: &mut GroupRecord,
+    sighting: &Sighting,
+    rival: Option<Rival>,
+) {
     let rivals = rival.into_iter().flat_map(|rival| rival.nodes);
     let mut new_outcasts: BTreeSet<u32> = rivals
         .filter(|node| !is_recorded_member(group, *node))
@@ -69,33 +77,40 @@ pub(super) fn record_recovery(group: &mut GroupRecord, sighting: &Sighting, riva
 impl Directory {
     /// Whether a report is credible, which means that it comes from the history that the record should follow.
     ///
-    /// The epoch alone does not decide, because outcasts may have learnt the survivors' term while they were being removed.
-    pub(super) fn is_credible(&self, old: &GroupRecord, sighting: &Sighting) -> bool {
-        let includes_outcast = old.outcasts.iter().any(|node| has_member(sighting, *node));
-        if !refers_to_record(old, sighting) || includes_outcast {
+    /// A report must refer to the current record, and must not include an outcast. A high epoch does not make up for that, because
+    /// outcasts may learn the survivors' term while they are being removed.
+    pub(super) fn is_credible(&self, record: &GroupRecord, sighting: &Sighting) -> bool {
+        let includes_outcast = record
+            .outcasts
+            .iter()
+            .any(|node| has_member(sighting, *node));
+        if !refers_to_record(record, sighting) || includes_outcast {
             return false;
         }
-        let is_recorded = |voter: &u32| is_recorded_member(old, *voter);
+        let is_recorded = |voter: &u32| is_recorded_member(record, *voter);
         if sighting.nodes.iter().all(is_recorded) {
             return true;
         }
-        // The report has voters that the record does not know. `configuration` is the log index of a membership.
-        let is_later = (sighting.epoch, sighting.configuration) >= (old.epoch, old.configuration);
+        // The report has voters that the record does not know. An ordinary membership change explains them if the report also has a
+        // recorded voter, or if the group was never recovered. Otherwise the report comes from a rival.
+        // `configuration` is the log index of a membership.
+        let is_not_older =
+            (sighting.epoch, sighting.configuration) >= (record.epoch, record.configuration);
         let has_recorded_voter = sighting.nodes.iter().any(is_recorded);
         let was_never_recovered = sighting.epoch == 0;
-        let rival = self.rivals.get(&old.group_id);
+        let rival = self.rivals.get(&record.group_id);
         let has_challenge_timed_out = rival
             .is_some_and(|rival| rival.first_report_at + CHALLENGE_TIMEOUT <= self.monotonic_now());
-        is_later && (has_recorded_voter || was_never_recovered || has_challenge_timed_out)
+        is_not_older && (has_recorded_voter || was_never_recovered || has_challenge_timed_out)
     }
 
-    /// Records the history of a report that is not credible as a rival. Returns the updated record if the challenge must be started.
+    /// Records the history of a report that is not credible as a rival, and starts the challenge.
     ///
-    /// The challenge is a *fence* entry, which the record asks the group to commit. A fence normally makes a group refuse a former
-    /// name. Here, only its commit matters.
-    pub(super) fn challenge(
+    /// The challenge reuses the *fence*, a log entry that normally makes a group refuse a former name. The returned record has a
+    /// `pending` fence, which asks the group to commit that entry. No record is returned if a fence is pending already.
+    pub(super) fn challenge_recorded_voters(
         &mut self,
-        old: &GroupRecord,
+        record: &GroupRecord,
         sighting: &Sighting,
     ) -> Option<GroupRecord> {
         let rival_nodes: BTreeSet<u32> = sighting
@@ -103,22 +118,22 @@ impl Directory {
             .iter()
             .chain(&sighting.other_members)
             .copied()
-            .filter(|node| !is_recorded_member(old, *node) && !old.outcasts.contains(node))
+            .filter(|node| !is_recorded_member(record, *node) && !record.outcasts.contains(node))
             .collect();
         // A node on an older release cannot apply a fence entry, so its replica would stop there.
         let has_older_release = !self.catalog.nodes_on_older_release().is_empty();
-        if rival_nodes.is_empty() || !refers_to_record(old, sighting) || has_older_release {
+        if rival_nodes.is_empty() || !refers_to_record(record, sighting) || has_older_release {
             return None;
         }
         let new_rival = Rival {
             nodes: BTreeSet::new(),
             first_report_at: self.monotonic_now(),
         };
-        let rival = self.rivals.entry(old.group_id).or_insert(new_rival);
+        let rival = self.rivals.entry(record.group_id).or_insert(new_rival);
         rival.nodes.extend(rival_nodes);
-        old.pending.is_none().then(|| GroupRecord {
+        record.pending.is_none().then(|| GroupRecord {
             pending: Some(PendingFence::default()),
-            ..old.clone()
+            ..record.clone()
         })
     }
 }

@@ -13,6 +13,9 @@
 //!
 //! A report of a failed disk does not reset that time, so a node with a failed disk becomes dead too. The times are kept only in
 //! memory, so a new leader counts them from zero.
+//!
+//! A *mass failure* is the failure of many nodes of one *cell* (a set of nodes that share groups), for example of a whole zone. When
+//! one of those nodes returns, the others get another `--dead-after` to follow it before they count as dead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,7 +38,7 @@ pub(super) struct NodeStatus {
     last_report: Option<ReportRequest>,
     /// When `last_report` arrived. Before the first report, the time at which this leader learnt of the node.
     last_report_at: Duration,
-    /// The node does not count as dead until `--dead-after` has passed since this time. See `restart_dead_timers`.
+    /// When a node of the same cell last returned during a mass failure. This node counts as dead only `--dead-after` later.
     dead_timer_start: Duration,
     /// The version of the node's copy of the metadata, as a generation and a revision. Each recovery of the directory starts a new
     /// generation.
@@ -93,8 +96,8 @@ impl Directory {
         self.health(node) == Health::Up
     }
 
-    /// Whether a node has not reported for `--dead-after`. `restart_dead_timers` can delay this, unless the operator has confirmed
-    /// that the node is down.
+    /// Whether a node has not reported for `--dead-after`. The same time must also have passed since `dead_timer_start`, unless the
+    /// operator has confirmed that the node is down.
     pub(super) fn is_dead(&self, node: u32) -> bool {
         let dead_after = Duration::from_millis(self.cluster().dead_after_millis);
         if self.time_since_report(node) < dead_after {
@@ -167,9 +170,10 @@ impl Directory {
             status.last_report = Some(report);
             status.last_report_at = now;
         }
-        if is_disk_working != was_up {
-            // The node's health has changed. The planner is updated at once, because a request that has waited for this report runs
-            // before the leader's next periodic tick.
+        // A node that has just reported is up if its disk works.
+        let has_health_changed = is_disk_working != was_up;
+        if has_health_changed {
+            // The planner is updated at once, because a request that has waited for this report runs before the leader's next tick.
             self.update_planner_nodes();
         }
         is_disk_working
@@ -185,10 +189,12 @@ impl Directory {
         copy.directory_id == own.directory_id && !is_newer && !self.catalog.contradicts_copy(copy)
     }
 
-    /// Restarts `--dead-after` for a cell (a set of nodes that share groups), if one of its nodes returns during a mass failure.
+    /// Restarts `--dead-after` for the nodes of a cell, if that cell has a mass failure. The caller has just seen one of them return.
     ///
-    /// The planner "guards" a cell in which many nodes have failed at once, and moves no replicas there. Without the restart, the
-    /// first node that returns from a failed zone would get the replicas of the nodes that start a little later.
+    /// The planner "guards" a cell with a mass failure: it replaces no replicas there. Without the restart:
+    /// 1. a zone fails for longer than `--dead-after`;
+    /// 2. its first node returns, which ends the guard;
+    /// 3. that node gets the replicas of the nodes that start a little later.
     fn restart_dead_timers(&mut self, cell: u32) {
         if !self.planner.guarded_cells().contains(&cell) {
             return;
@@ -214,7 +220,8 @@ impl Directory {
         let down_by_address = self.down_nodes_by_address();
         let down_node_at_address_of =
             |node: &NodeRecord| down_by_address.get(node.raft_address.as_str()).copied();
-        // If a newer node is up at a down node's address, the down node has lost its disk and is not merely partitioned.
+        // If a node with a higher id is up at a down node's address, the down node has lost its disk and is not merely partitioned.
+        // It therefore counts as confirmed down.
         let replaced_nodes: Vec<u32> = self
             .unretired_nodes()
             .filter(|node| self.is_up(node.node_id))

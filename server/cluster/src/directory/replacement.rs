@@ -9,7 +9,8 @@
 //! 4. The old group commits an entry to its own log that makes the seal take effect. That entry is called a *fence*.
 //! 5. One transaction deletes the old group, and gives its tenant to the import.
 //!
-//! A forced replacement (`Fencing::Forced`) does not wait for step 4.
+//! The client sends two requests: one for step 1, and one for step 3. A forced replacement (`Fencing::Forced`) skips steps 3 and 4:
+//! its second request performs step 5 at once.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, Policy, ReplaceGroupRequest, Sighting};
@@ -41,15 +42,15 @@ pub(super) fn refuse<T>(why: String) -> Result<T, Status> {
     Err(Status::failed_precondition(why))
 }
 
-/// Returns the record of `import` with the name, credentials and settings from the record `tenant`.
-pub(super) fn with_tenant_of(tenant: &GroupRecord, import: &GroupRecord) -> GroupRecord {
+/// Returns the record of `import` after it has taken over the tenant, name, credentials and settings of the record `source`.
+pub(super) fn with_tenant_of(source: &GroupRecord, import: &GroupRecord) -> GroupRecord {
     GroupRecord {
-        name: tenant.name.clone(),
-        tenant_id: tenant.tenant_id,
-        tenant_directory_id: tenant.tenant_directory_id,
-        labels: tenant.labels.clone(),
-        policy: tenant.policy,
-        authorities: tenant.authorities.clone(),
+        name: source.name.clone(),
+        tenant_id: source.tenant_id,
+        tenant_directory_id: source.tenant_directory_id,
+        labels: source.labels.clone(),
+        policy: source.policy,
+        authorities: source.authorities.clone(),
         // A pending fence makes the import write its new name to its own log.
         pending: Some(import.pending.clone().unwrap_or_default()),
         ..import.clone()
@@ -60,10 +61,11 @@ impl Directory {
     /// Handles one of the two requests of a replacement. A request with an importer creates the import's record. A request with a
     /// successor seals the old group. An id of 0 means that the field is not set.
     pub(crate) fn replace_group(&self, request: &ReplaceGroupRequest) -> Result<Change, Status> {
-        let old = self.find_tenant_group(&request.group_id.to_string())?;
+        let old = self.find_ordinary_group(&request.group_id.to_string())?;
         self.check_all_nodes_support("replace")?;
         let fencing = Fencing::from_force_flag(request.is_forced);
         let is_repeated = request.successor != 0 && old.successor == request.successor;
+        // The guards in the middle apply to both kinds of request.
         match (request.importer, request.successor) {
             (0, 0) | (1.., 1..) => Err(Status::invalid_argument(
                 "name either an importer or a successor",
@@ -175,19 +177,23 @@ impl Directory {
         fencing: Fencing,
     ) -> Result<Change, Status> {
         let id = request.successor;
-        let Some(new) = self.catalog.group(id).filter(|new| is_import_for(new, old)) else {
+        let Some(import) = self
+            .catalog
+            .group(id)
+            .filter(|import| is_import_for(import, old))
+        else {
             return refuse(format!(
                 "group {id} is no import for group {}: another command may have superseded it",
                 label(old)
             ));
         };
-        self.check_import_quorum(new)?;
-        let new = GroupRecord {
+        self.check_import_quorum(import)?;
+        let import = GroupRecord {
             first_revision: request.first_revision,
-            ..new.clone()
+            ..import.clone()
         };
         if fencing == Fencing::Forced {
-            let mut change = self.swap_groups(old, &new);
+            let mut change = self.swap_groups(old, &import);
             change.response.warnings.extend(self.unfenced_warning(old));
             return Ok(change);
         }
@@ -196,7 +202,7 @@ impl Directory {
             ..old.clone()
         };
         let mut change = self.change_with_fence(old, sealed, fencing)?;
-        change.groups.push(new);
+        change.groups.push(import);
         Ok(change)
     }
 
@@ -228,15 +234,15 @@ impl Directory {
         Some(Change::of_group(&old, unsealed))
     }
 
-    /// Deletes `old` and gives its tenant to `new`. The tenant's settings are copied only now, so credentials that were revoked
+    /// Deletes `old` and gives its tenant to `import`. The tenant's settings are copied only now, so credentials that were revoked
     /// during the import stay revoked.
-    fn swap_groups(&self, old: &GroupRecord, new: &GroupRecord) -> Change {
+    fn swap_groups(&self, old: &GroupRecord, import: &GroupRecord) -> Change {
         assert!(
-            is_live(old) && new.tenant_id == new.group_id,
+            is_live(old) && import.tenant_id == import.group_id,
             "a tenant has one group, and a group one tenant"
         );
         let replaced = GroupRecord {
-            successor: new.group_id,
+            successor: import.group_id,
             pending: None,
             ..self.marked_as_deleted(old)
         };
@@ -244,12 +250,12 @@ impl Directory {
         change.groups.push(GroupRecord {
             // The voters of a pinned group were placed by hand. In that case, the import keeps the number that `prepare_import` chose.
             voters: if old.is_pinned {
-                new.voters
+                import.voters
             } else {
                 old.voters
             },
             destination: old.destination.clone(),
-            ..with_tenant_of(old, new)
+            ..with_tenant_of(old, import)
         });
         change
     }

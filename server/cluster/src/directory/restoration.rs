@@ -17,8 +17,9 @@ use crate::internal::tenant_of;
 use crate::record::label;
 use crate::{Change, is_live};
 
-/// An import's `predecessor` is the id of the group that it replaces. This value marks an import that replaces no group.
-const NO_GROUP: u32 = u32::MAX;
+/// An import's `predecessor` is the id of the group that it replaces. This value marks an import that replaces no group. The value 0
+/// cannot do so, because it marks a group that is not an import.
+const NO_PREDECESSOR: u32 = u32::MAX;
 /// The label by which a repeated command finds the import of its earlier attempt.
 const RESTORE_LABEL: &str = "restoring";
 
@@ -32,7 +33,7 @@ fn restore_label_value(wanted: &GroupRecord) -> String {
 
 /// Whether `group` is an import that was recorded for this restore, and does not serve the tenant yet.
 fn is_import_for(group: &GroupRecord, wanted: &GroupRecord) -> bool {
-    group.predecessor == NO_GROUP
+    group.predecessor == NO_PREDECESSOR
         && is_import(group)
         && group.labels.get(RESTORE_LABEL) == Some(&restore_label_value(wanted))
 }
@@ -54,7 +55,7 @@ impl Directory {
         let import = self.catalog.group(request.import_id);
         // A repeated request finds that its group already serves the tenant, and changes nothing.
         let is_done = |group: &&GroupRecord| {
-            let was_restored = is_live(group) && group.predecessor == NO_GROUP;
+            let was_restored = is_live(group) && group.predecessor == NO_PREDECESSOR;
             was_restored
                 && group.name == wanted.name
                 && group.first_revision == request.first_revision
@@ -72,9 +73,12 @@ impl Directory {
         self.validate_group(None, &wanted)?;
         // An importer of 0 means that the request names none.
         match (request.importer, import) {
+            // The first step.
             (importer @ 1.., None) => self.prepare_restore(&wanted, importer),
+            // The second step.
             (0, Some(import)) if is_import_for(import, &wanted) => {
                 self.check_import_quorum(import)?;
+                // A clone gets a new tenant, whose id equals its group id.
                 if wanted.tenant_id == 0 {
                     wanted.tenant_id = import.group_id;
                 }
@@ -108,6 +112,7 @@ impl Directory {
         former: &GroupRecord,
     ) -> Result<(), Status> {
         if former.state() == State::Deleted {
+            // The former group is not purged yet, so its record still has the whole policy and the CAs.
             wanted.policy = former.policy;
             wanted.authorities.clone_from(&former.authorities);
         } else if let Some(former_policy) = former.policy {
@@ -164,7 +169,7 @@ impl Directory {
             voters,
             policy: wanted.policy,
             labels: [(RESTORE_LABEL.to_owned(), restore_label_value(wanted))].into(),
-            predecessor: NO_GROUP,
+            predecessor: NO_PREDECESSOR,
             ..GroupRecord::default()
         };
         self.record_import(import, importer, |group| is_import_for(group, wanted))

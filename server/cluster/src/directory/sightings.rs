@@ -17,11 +17,11 @@ use tonic::Status;
 
 use super::Directory;
 use super::fences::without_pending_fence;
-use super::histories::record_recovery;
+use super::histories::record_outcasts_and_epoch;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
-/// Whether the reported membership shows that a move has ended. A move that is being undone has ended once its learner is gone, even
-/// if the move completed before it could be rolled back.
+/// Whether the reported membership shows that a move has ended. The move's learner must be gone in any case. A move that is being
+/// undone needs nothing more, whether it was rolled back or has completed before the leader learnt of the rollback.
 fn has_ended(replica_move: Move, sighting: &Sighting) -> bool {
     let only_removes = replica_move.to == 0;
     let has_target_joined = only_removes || sighting.nodes.contains(&replica_move.to);
@@ -77,14 +77,14 @@ impl Directory {
             return record_for_adoption(sighting);
         };
         let old = &old.clone();
-        // After a forced recovery from a lost quorum, two sets of nodes may report different histories of one group. A report from
-        // the rival history is not applied. `challenge` instead asks the recorded voters to prove their quorum by committing an entry.
+        // After a forced recovery from a lost quorum, two sets of nodes may report different histories of one group. A report from the
+        // rival history is not applied. The recorded voters are instead asked to prove their quorum by committing an entry.
         if !self.is_credible(old, sighting) {
-            return self.challenge(old, sighting);
+            return self.challenge_recorded_voters(old, sighting);
         }
         let mut new = old.clone();
         // The nodes that this report proves to be in another history are recorded as outcasts.
-        record_recovery(&mut new, sighting, self.rivals.remove(&sighting.group_id));
+        record_outcasts_and_epoch(&mut new, sighting, self.rivals.remove(&sighting.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
         }
@@ -93,7 +93,8 @@ impl Directory {
             new.founders.clear();
         }
         new.r#move.take_if(|current| has_ended(*current, sighting));
-        // The temporary learner of a move is not recorded, because every node would have to fetch that change.
+        // During a move, the members are recorded only when the voters change. The move's temporary learner is thus left out, because
+        // every node would have to fetch that change.
         if new.r#move.is_none() || new.nodes != sighting.nodes {
             new.nodes.clone_from(&sighting.nodes);
             new.other_members.clone_from(&sighting.other_members);
@@ -112,9 +113,10 @@ impl Directory {
             progress.percent = sighting.percent;
             progress.waits_for.clone_from(&sighting.waits_for);
         }
-        // A fence is the entry with which a group logs its own rename or deletion. The record no longer waits for a logged fence.
-        // If another group (`successor`) is replacing this one, `finish_sealed_replacement` handles the fence instead.
-        if sighting.is_fenced && (old.successor == 0 || !is_live(old)) {
+        // A fence is the entry with which a group logs its own rename or deletion. Once it is logged, the record stops waiting for it.
+        // The fence of a group that a restore is replacing is handled by `finish_sealed_replacement` instead.
+        let is_being_replaced = old.successor != 0 && is_live(old);
+        if sighting.is_fenced && !is_being_replaced {
             new = without_pending_fence(new);
         }
         (new != *old).then_some(new)
@@ -122,7 +124,8 @@ impl Directory {
 
     /// Handles the reports of missing replicas.
     ///
-    /// An outcast may join again once its replica is gone. A voter without a replica is removed, and a later move adds a new voter.
+    /// - An outcast without a replica is taken off the list of outcasts, so that its node may join the group again.
+    /// - A voter without a replica is removed by a move. A later move adds a new voter.
     pub(super) fn handle_missing_replicas(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for ((id, node), revision) in std::mem::take(&mut self.missing_replicas) {
             let Some(old) = changed.get(&id).or(self.catalog.group(id)) else {
@@ -143,7 +146,8 @@ impl Directory {
                     reason: Reason::Resize.into(),
                     ..Move::default()
                 };
-                // Any other move is undone, because it may never get a majority without this voter.
+                // A group has one move at a time. A current move that removes this voter continues. Any other move is undone, because
+                // it may never get a majority without this voter.
                 let current_move = old.r#move.map(|current| Move {
                     is_undone: current.is_undone || current.from != node,
                     ..current

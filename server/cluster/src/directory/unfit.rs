@@ -2,12 +2,16 @@
 //! that stores the cluster's metadata.
 //!
 //! Nodes report a voter as *unfit* if it has no usable state, makes no progress, or cannot be reached by its group's leader. A voter
-//! that stays unfit for `--dead-after` has failed. The planner, which places the replicas, then replaces that voter, provided that
-//! another voter of the group works. For ten minutes, the planner places no replica of the group on that node. The same applies to
-//! the target node of a replica move that has stalled.
+//! that stays unfit for `--dead-after` has *failed*. The planner, which places the replicas, then replaces that voter, provided that
+//! another voter of the group works.
 //!
-//! A group's leader cannot report an unreachable voter if the directory's leader is on that voter's node. The group's leader then
-//! transfers its leadership to a voter that reaches both nodes.
+//! For ten minutes afterwards, the planner places no replica of the group on that node. The target node of a stalled replica move is
+//! avoided in the same way, so it is tracked here like a failed voter.
+//!
+//! One case takes a further step:
+//! 1. A group's leader cannot reach the node of a voter, and the directory's leader runs on that same node.
+//! 2. The report about the unreachable voter therefore never arrives.
+//! 3. The group's leader transfers its leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 
@@ -25,7 +29,7 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(2 * UNFIT_REPORT_PERIOD.as
 /// How long the planner keeps a group off a node on which the group's replica has failed.
 const AVOIDANCE_TIME: Duration = Duration::from_secs(600);
 
-/// An unbroken series of reports that one voter is unfit.
+/// An unbroken series of reports that one voter is unfit, or the note that a move to one node has stalled.
 #[derive(Debug, Default)]
 pub(super) struct UnfitVoter {
     /// The time of the first report, or `None` if the entry only records a stalled move.
@@ -70,7 +74,8 @@ impl Directory {
             if record.is_some_and(|record| record.nodes.contains(&node)) {
                 age < REPORT_LIFETIME && self.is_up(node)
             } else {
-                // The node is not a voter. The entry stays for as long as the group should avoid that node.
+                // The node is not a voter: its failed replica was replaced, or a move to it has stalled. The group avoids the node for
+                // `AVOIDANCE_TIME`, unless a new move to that node has started anyway.
                 let current_move = record.and_then(|record| record.r#move);
                 let is_move_target =
                     current_move.is_some_and(|current| current.to == node && !current.is_undone);
@@ -98,10 +103,10 @@ impl Directory {
             let unfit = self.unfit.get(&(record.group_id, node));
             self.is_up(node) && unfit.is_none_or(|unfit| !unfit.lacks_state)
         });
-        let is_majority = 2 * working_voters.len() > record.nodes.len();
+        let does_majority_work = 2 * working_voters.len() > record.nodes.len();
         let mut left_out = working_voters;
         left_out.retain(|node| !survivors.nodes.contains(node));
-        if !is_majority || left_out.is_empty() {
+        if !does_majority_work || left_out.is_empty() {
             return Ok(Change::default());
         }
         let (name, ids) = (label(record), list(&left_out));

@@ -78,7 +78,8 @@ impl Settings {
 /// An action that the node performs after a step.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Send a peer either a padded health check or a minimal probe. The outcome is [`Input::Responded`] or [`Input::NoResponse`].
+    /// Send a peer a health check, or a minimal request that only tests the network path. The outcome is [`Input::Responded`] or
+    /// [`Input::NoResponse`].
     Ask(NodeId, CheckKind),
     /// Send a notice about disk space to a peer. The notice consists of these requests, which are sent in order. The outcome is
     /// always [`Input::Notified`], even after a failure.
@@ -137,6 +138,7 @@ pub struct Health {
     leaderless: FirstSeenTimes<GroupId>,
     /// The time since which each replica with a leader has been replaying its log.
     replaying: FirstSeenTimes<GroupId>,
+    /// The time since which the node has seemed isolated. It counts as isolated after the settling time.
     isolated_since: Option<Duration>,
     /// The time until which open client streams are moved to other members ([`Verdicts::is_evicting`]).
     evicts_until: Duration,
@@ -163,7 +165,7 @@ impl Health {
 
     /// Evaluates the node's health. `now` must never go back. The result depends only on the sequence of observations.
     pub fn step(&mut self, now: Duration, mut observations: Observations) -> Step {
-        let all_led_progress = self.take_inputs(now, std::mem::take(&mut observations.inputs));
+        let all_led_groups = self.take_inputs(now, std::mem::take(&mut observations.inputs));
         let context = StepContext {
             now,
             settings: self.settings,
@@ -185,7 +187,7 @@ impl Health {
         verdicts.behind = self.followers.step(context, &mut actions);
         self.full_disks.step(
             context,
-            all_led_progress.as_deref(),
+            all_led_groups.as_deref(),
             &self.progress,
             &mut verdicts,
             &mut actions,
@@ -207,7 +209,7 @@ impl Health {
     /// Passes each input to the component that handles it. Returns the replication progress of all groups that this node leads, if
     /// an input contains it.
     fn take_inputs(&mut self, now: Duration, inputs: Vec<Input>) -> Option<Vec<LedGroup>> {
-        let mut all_led_progress = None;
+        let mut all_led_groups = None;
         for input in inputs {
             match input {
                 Input::Responded(peer, health) => self.peers.on_response(now, peer, health),
@@ -218,16 +220,17 @@ impl Health {
                 Input::TestFailed(group) => self.followers.on_failed(now, group),
                 Input::Visited(scope, groups) => {
                     self.progress.on_visit(now, &groups);
-                    all_led_progress = (scope == Scope::All).then_some(groups);
+                    all_led_groups = (scope == Scope::All).then_some(groups);
                 }
             }
         }
-        all_led_progress
+        all_led_groups
     }
 
-    /// Decides which peers are healthy, and whether this node is isolated. A node that sees a problem checks all its peers, to
-    /// distinguish its own fault from a fault that all nodes share. Otherwise, it checks only the peers that it suspects, such as
-    /// those with a voter that makes no progress.
+    /// Decides which peers are healthy, and whether this node is isolated.
+    ///
+    /// A node that has a problem checks all its peers, to distinguish its own fault from a fault that all nodes share. Otherwise, it
+    /// checks only the peers that it suspects, such as those with a voter that makes no progress.
     fn evaluate_peers(
         &mut self,
         context: StepContext,
@@ -243,16 +246,17 @@ impl Health {
         // `Standing::Current` means that the replica has caught up once. A group that is still being created does not count.
         let has_been_in_service =
             |(group, _)| observed.lookups.replica(group).standing == Standing::Current;
-        let lacks_any_leader = !observed.unsettled.knows_leader
-            // A node that is registered ("enrolled") in a cluster also counts the leader of the cluster's metadata group.
-            // `Confirmed` means that this leader has just responded.
-            && match observed.enrolment {
-                Enrolment::None => leaderless().any(has_been_in_service),
-                Enrolment::Unconfirmed => true,
-                Enrolment::Confirmed => false,
-            };
+        // A node that is registered ("enrolled") in a cluster is judged by its contact with the leader of the cluster's metadata group.
+        // `Confirmed` means that this leader has just responded. Any other node must have lost the leader of a group that it served.
+        let has_lost_leader = || match observed.enrolment {
+            Enrolment::None => leaderless().any(has_been_in_service),
+            Enrolment::Unconfirmed => true,
+            Enrolment::Confirmed => false,
+        };
+        // `knows_leader` is true if any local replica knows a leader.
+        let lacks_all_leaders = !observed.unsettled.knows_leader && has_lost_leader();
         // A sick disk is full, slow or failed.
-        let is_in_trouble = lacks_any_leader
+        let is_in_trouble = lacks_all_leaders
             || observed.disk.is_sick()
             || leaderless().next().is_some()
             || !observed.failing_calls.is_empty();
@@ -269,9 +273,10 @@ impl Health {
         verdicts.reached.insert(settings.node);
         // A lossy path to a peer drops large packets. Heartbeats still pass, so a known leader does not rule out isolation.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
-        // `peers.is_alone()` means that this node and the peers that respond are a minority, and that none of them knows a leader.
-        let is_alone = (lacks_any_leader || has_lossy_path) && self.peers.is_alone();
-        self.isolated_since = is_alone.then(|| self.isolated_since.unwrap_or(now));
+        // The node seems isolated if it and the peers that respond are a minority, and none of those peers knows a leader.
+        let seems_isolated =
+            (lacks_all_leaders || has_lossy_path) && self.peers.is_leaderless_minority();
+        self.isolated_since = seems_isolated.then(|| self.isolated_since.unwrap_or(now));
         verdicts.is_isolated = self
             .isolated_since
             .is_some_and(|since| now > since + settings.settling_time());
@@ -293,7 +298,8 @@ impl Health {
             let peers_know_leader =
                 self.peers
                     .any_knows_leader(group, &members, since + settings.election_time);
-            // A replica is cut off if it knows no leader while the other members may still have one.
+            // A replica is cut off if it knows no leader while the other members may still have one: a peer reports that leader, or this
+            // node reaches no quorum. The second rule would end client streams, so an etcd member does not apply it.
             if peers_know_leader || (is_minority && !settings.is_etcd_member) {
                 verdicts.cut_off.insert(group);
             }
@@ -325,7 +331,7 @@ impl Health {
         let (lookups, targets) = (context.observed.lookups, &verdicts.healthy_peers);
         let has_target =
             |members: Configuration| targets.iter().any(|&target| members.may_lead(target));
-        let can_move = || {
+        let can_transfer = || {
             let led = lookups.led().into_iter();
             led.filter_map(|group| lookups.members(group))
                 .any(has_target)
@@ -338,7 +344,7 @@ impl Health {
             context.now,
             verdicts.condition_as_member(),
             targets,
-            can_move,
+            can_transfer,
         );
         actions.extend(shifts.into_iter().map(Action::Shift));
     }

@@ -1,6 +1,9 @@
 //! The logic of the directory's leader during one term, as a step function. The server and the simulator add the clocks and I/O.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups. Each node also keeps its own copy of them.
+//! The directory is the Raft group that stores the records of all nodes and groups. On the leader's node, they exist three times:
+//! - The *log* is the directory's replicated store, which is authoritative.
+//! - The *leader's state* (`Directory`) is loaded from the log at the start of the term. Changes are computed from it.
+//! - The node's *copy* is the one that every node keeps. It can be newer than the log, after a recovery or a rollback of disks.
 //!
 //! The leader first loads the records. After that, it changes them on an operator's request (`Order`), to register nodes
 //! (`Enrol`), or in a periodic run of its timers and of the planner that places replicas (`Round`). It writes each change to the
@@ -99,12 +102,13 @@ impl Default for Limits {
 pub struct Leader {
     /// The directory's group id, and the term in which this node leads it.
     group_and_term: (GroupId, Term),
-    /// The random number that tags the revisions that this leader writes, so that divergent histories can be detected.
+    /// The random number that tags the revisions that this leader writes. After a rollback of disks, two leaders may write different
+    /// changes under one revision and term. The tag tells those divergent histories apart.
     tenure: NonZeroU64,
     limits: Limits,
     /// The leader's state: the committed records, and the nodes' status reports.
     directory: Directory,
-    /// The records with which the term starts. They are moved into `directory` once the log has them all.
+    /// The records with which the term starts. They wait here while a new directory's empty log is being filled with them.
     initial_records: Option<Records>,
     /// The remaining batches of the current change. The first one is being written.
     unwritten_batches: VecDeque<Records>,
@@ -113,7 +117,7 @@ pub struct Leader {
     /// Whether a write has failed, which ends the term.
     has_failed: bool,
     /// The time for which this node has led in this term. Pauses of the process are not counted.
-    led: Duration,
+    time_as_leader: Duration,
     /// The monotonic time at which the last round began.
     last_round: Duration,
     /// The interval between comparisons of records. It doubles while some nodes do not report.
@@ -136,7 +140,7 @@ impl Leader {
             unwritten_batches: VecDeque::new(),
             response: Changed::default(),
             has_failed: false,
-            led: Duration::ZERO,
+            time_as_leader: Duration::ZERO,
             last_round: Duration::ZERO,
             compare_interval: MIN_COMPARE_INTERVAL,
         }
@@ -150,7 +154,7 @@ impl Leader {
             Input::Round(started_at) => {
                 let elapsed = started_at.saturating_sub(self.last_round);
                 self.last_round = started_at;
-                self.led += elapsed.min(MAX_ROUND_TIME);
+                self.time_as_leader += elapsed.min(MAX_ROUND_TIME);
                 let now = self.now(view);
                 self.begin_change(view)?.tick(now)
             }
@@ -166,7 +170,7 @@ impl Leader {
 
     fn now(&self, view: &View) -> Now {
         Now {
-            led: self.led,
+            led: self.time_as_leader,
             millis: view.millis,
         }
     }
@@ -180,8 +184,8 @@ impl Leader {
 
     /// Starts from the log's records. The first leader of a new directory fills the empty log from its own copy, and writes the
     /// cluster's record last. A log that has that record is therefore complete.
-    fn on_loaded(&mut self, view: &View, mut log: Records, copy: Records) -> Step {
-        if log.cluster.is_none() {
+    fn on_loaded(&mut self, view: &View, log: Records, copy: Records) -> Step {
+        let initial_records = if log.cluster.is_none() {
             self.unwritten_batches = split(
                 copy.nodes.clone(),
                 copy.groups.clone(),
@@ -192,9 +196,11 @@ impl Leader {
                 .back_mut()
                 .ok_or_else(no_leader)?
                 .cluster = copy.cluster;
-            log = copy;
-        }
-        self.initial_records = Some(log);
+            copy
+        } else {
+            log
+        };
+        self.initial_records = Some(initial_records);
         self.advance(view, None)
     }
 
@@ -213,11 +219,11 @@ impl Leader {
         self.advance(view, Some(batch))
     }
 
-    /// Requests the write of the next batch, or completes the change if none is left. `written` is the batch that was just
-    /// committed.
-    fn advance(&mut self, view: &View, mut written: Option<Records>) -> Step {
+    /// Requests the write of the next batch, or completes the change if none is left. `to_apply` is the batch that was just
+    /// committed, which the caller applies to the node's copy. When the loading completes, the caller gets all initial records instead.
+    fn advance(&mut self, view: &View, mut to_apply: Option<Records>) -> Step {
         if let Some(batch) = self.unwritten_batches.front() {
-            return Ok((written, Next::Write(batch.clone())));
+            return Ok((to_apply, Next::Write(batch.clone())));
         }
         if let Some(log) = self.initial_records.take() {
             // A node whose copy is newer than the log must not lead, because it would assign ids and revisions a second time.
@@ -233,9 +239,9 @@ impl Leader {
             );
             self.check_history(view)?;
             self.last_round = view.now;
-            written = Some(log);
+            to_apply = Some(log);
         }
-        Ok((written, Next::Done(std::mem::take(&mut self.response))))
+        Ok((to_apply, Next::Done(std::mem::take(&mut self.response))))
     }
 
     /// Returns the term, or an error if this node may no longer lead.

@@ -48,10 +48,11 @@ pub(super) fn check_log_is_current(
     ))
 }
 
-/// Returns the nodes with which the leader compares its copy of the records, because they send it no health reports. The side with
-/// the newer copy sends it to the other.
+/// Returns the nodes that send the leader no health reports, and so get no records in response. The leader contacts these nodes to
+/// compare copies of the records. The side with the newer copy sends it to the other.
 ///
-/// The list includes nodes that a recovery has retired (removed for good), because they may still run the former directory.
+/// After a recovery (a `generation` above 0), the list includes the retired (permanently removed) nodes, because they may still run
+/// the former directory.
 pub fn nodes_to_compare(directory: &Directory, leader: NodeId) -> Vec<NodeId> {
     let catalog = directory.catalog();
     // A node's `wish` is the mode that was requested for it.
@@ -113,10 +114,11 @@ pub(super) fn change_for_order(directory: &mut Directory, order: &Order) -> Resu
 pub enum Completion<'a> {
     /// The order is complete.
     Done(&'a GroupRecord),
-    /// The fence is not logged yet, but the caller need not wait for it: the fence only gives the group a name, or lets it serve again.
+    /// The order counts as complete, although its fence is not logged yet. That fence only gives the group a name or lets it serve
+    /// again, so a warning is enough.
     Unlogged(&'a GroupRecord),
-    /// The fence is not logged yet, and it takes away the group's name or clients. The status is the error for a caller that stops
-    /// waiting.
+    /// The order is incomplete until its fence is logged, because that fence takes away the group's name or clients. The status is the
+    /// error for a caller that stops waiting.
     Pending(Status),
 }
 
@@ -127,7 +129,7 @@ pub fn completion<'a>(
     group: GroupId,
 ) -> Result<Completion<'a>, Status> {
     let record = catalog.find(&group.to_string())?;
-    let done_or_unlogged = |record: &'a GroupRecord| match record.pending {
+    let done = |record: &'a GroupRecord| match record.pending {
         Some(_) => Completion::Unlogged(record),
         None => Completion::Done(record),
     };
@@ -137,6 +139,7 @@ pub fn completion<'a>(
         .as_ref()
         .is_some_and(|pending| is_sealed(record) || !pending.names.is_empty());
     Ok(match order {
+        // An update without a rename needs no fence. A pending fence belongs to another order.
         Order::UpdateGroup(request) if request.name.is_none() => Completion::Done(record),
         // `successor` is the id of the group that replaces this one, or 0 if there is none.
         Order::ReplaceGroup(request) if request.successor != record.successor => {
@@ -147,7 +150,7 @@ pub fn completion<'a>(
         }
         // The replaced group is already deleted, so only the fence of its successor can still be missing.
         Order::ReplaceGroup(request) if request.successor != 0 && !is_live(record) => {
-            done_or_unlogged(catalog.find(&request.successor.to_string())?)
+            done(catalog.find(&request.successor.to_string())?)
         }
         _ if must_await_fence => Completion::Pending(Status::failed_precondition(format!(
             "the change is recorded, but group {} (id {group}) has not logged it, and keeps its former name reserved: the change \
@@ -155,6 +158,6 @@ pub fn completion<'a>(
             label(record),
             list(&record.nodes)
         ))),
-        _ => done_or_unlogged(record),
+        _ => done(record),
     })
 }

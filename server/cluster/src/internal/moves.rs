@@ -6,6 +6,9 @@
 //! The directory (the cluster's metadata group) writes each move into its *record* of the group. A [`Steward`] runs on each node,
 //! compares the records with the local replicas, and returns the next [`Action`] for each. It calls this module on a group's leader.
 //!
+//! A *quorum recovery* is an operator's command that forces a group to continue with only some of its members. The members that it
+//! leaves out are *outcasts*. They may hold a discarded history, and must delete their replicas.
+//!
 //! A move never adds an extra voter, even briefly. With a fourth voter, one of three zones would hold two voters, and the loss of that
 //! zone would cost the quorum. The Raft core refuses the swap unless a majority of both configurations responds. Each step follows
 //! from the membership and the record, so a new leader can continue the move.
@@ -37,7 +40,7 @@ const COPY_PERCENT: u64 = 90;
 enum Next {
     Change(Vec<Change>),
     TransferLeadership(NodeId),
-    /// Holds the progress in percent, and a text that says what the move waits for.
+    /// Wait, and report the move's progress in percent and a text that says what the move waits for.
     Wait(u64, String),
 }
 
@@ -83,27 +86,31 @@ impl Steward<'_> {
         mut sighting: Sighting,
         waited: Duration,
     ) -> Action {
-        // A move is skipped if it is being rolled back (`is_undone`), or if its target is an outcast: a node that a quorum recovery has
-        // left out of the group. An outcast is about to delete its replica, even if that replica has only just joined.
-        let active_move = record
-            .r#move
-            .filter(|step| !step.is_undone && !record.outcasts.contains(&step.to));
-        // The move is also skipped until the record shows the latest quorum recovery, so that its learner is removed below.
-        // That learner may have joined the group both before and after the recovery, and may hold the discarded history.
+        // A move is inactive if it is being rolled back (`is_undone`), or if its target is an outcast. An outcast is about to delete its
+        // replica, even if that replica has only just joined. The learner of an inactive move is removed below.
+        let active_move = record.r#move.filter(|replica_move| {
+            !replica_move.is_undone && !record.outcasts.contains(&replica_move.to)
+        });
+        // A move is also inactive until the record shows the latest quorum recovery. Its learner may have joined the group both before
+        // and after that recovery, and may then hold the discarded history.
         let active_move = active_move.filter(|_| !shows_unrecorded_recovery(record, &sighting));
         // `other_members` lists the learners and witnesses. All of them are removed, except for the move's target.
         let mut extra_members = sighting
             .other_members
             .iter()
-            .filter(|node| active_move.is_none_or(|step| step.to != **node));
+            .filter(|node| active_move.is_none_or(|replica_move| replica_move.to != **node));
         let mut change = ConfChange {
             expected: Some(status.membership.index),
             ..ConfChange::new(Transition::Auto, Vec::new())
         };
         if let Some(extra) = extra_members.next().copied() {
-            // The removal waits, because the learner may belong to a move in a newer record that has not arrived here yet.
-            // `CONTACT_LIFETIME` is the time for which this node's copy of the records counts as current without a new confirmation.
-            if waited < CONTACT_LIFETIME && record.r#move.is_none_or(|step| step.to != extra) {
+            // A learner that this record does not mention may belong to a move in a newer record. Its removal therefore waits for
+            // `CONTACT_LIFETIME`, within which this node receives the newer record or stops trusting its copy of the records.
+            if waited < CONTACT_LIFETIME
+                && record
+                    .r#move
+                    .is_none_or(|replica_move| replica_move.to != extra)
+            {
                 return Action::Wait;
             }
             change
@@ -114,9 +121,9 @@ impl Steward<'_> {
         {
             change.changes.push(Change::Update(node));
             change.addresses.insert(node, address);
-        } else if let Some(step) = active_move.filter(|_| sighting.nodes == record.nodes) {
+        } else if let Some(replica_move) = active_move.filter(|_| sighting.nodes == record.nodes) {
             // The record lists the group's current voters, so the move can continue.
-            match self.next_step(step, status) {
+            match self.next_step(replica_move, status) {
                 Next::Change(changes) => change.changes = changes,
                 Next::TransferLeadership(target) => return Action::TransferLeadership(target),
                 Next::Wait(percent, waits_for) => {
@@ -128,7 +135,7 @@ impl Steward<'_> {
         if change.changes.is_empty() {
             return report_if_needed(record, sighting);
         }
-        // The Raft core may refuse the change. The report for that case names what the change waits for.
+        // The Raft core refuses a change while too few voters respond. The report is sent only in that case, and says so.
         "a majority of the old and of the new voters".clone_into(&mut sighting.waits_for);
         Action::Change(
             change.into(),
@@ -137,10 +144,11 @@ impl Steward<'_> {
     }
 
     /// Returns the next step of a move: waiting for the new node, transferring the leadership, or changing the membership.
-    fn next_step(&self, step: Move, status: &GroupStatus) -> Next {
+    fn next_step(&self, replica_move: Move, status: &GroupStatus) -> Next {
         let membership = &status.membership;
-        let from = NodeId::new(step.from).filter(|node| membership.members.contains_key(node));
-        let to = NodeId::new(step.to);
+        let from =
+            NodeId::new(replica_move.from).filter(|node| membership.members.contains_key(node));
+        let to = NodeId::new(replica_move.to);
         if let Some(to) = to.filter(|to| !membership.members.contains_key(to)) {
             // A group refuses two members at one address. If the new node has taken over the address of the leaving member, that member
             // is therefore removed first. It cannot respond any more, so its removal does not weaken the quorum.
@@ -170,9 +178,10 @@ impl Steward<'_> {
                 .node(node.get())
                 .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
-        // A `Heal` move replaces a voter because its replica has failed (`is_unfit`), or because its node has stopped reporting to
-        // the directory. In the second case, the move waits while that node still responds to this leader.
-        let replaces_silent_node = step.reason() == Reason::Heal && !step.is_unfit;
+        // A `Heal` move replaces a voter for one of two causes: its replica has failed (`is_unfit`), or its node has stopped reporting to
+        // the directory. In the second case, the node may only have lost its link to the directory. The move therefore waits while that
+        // node still responds to this leader.
+        let replaces_silent_node = replica_move.reason() == Reason::Heal && !replica_move.is_unfit;
         if let Some(from) = from
             .filter(|from| replaces_silent_node && responds(*from) && !is_retired_or_failing(*from))
         {

@@ -21,34 +21,33 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
 /// Whether the replica on `node` must not serve. This applies to the replicas of a deleted group, and to *outcasts*: members that
 /// were left out when their group was recovered from a lost quorum.
 ///
-/// The lists of outcasts can be incomplete. A recovery of the directory marks its lost nodes as retired (gone for good), and
-/// removes them from these lists. A retired node therefore counts as an outcast of every recovered group, unless the record lists
-/// it as a current member. The target of an unfinished replica move is not such a member.
+/// A retired (permanently removed) node also counts as an outcast of each recovered group whose record does not list it as a member.
+/// The list of outcasts is not enough for such a node, because a recovery of the directory retires its lost nodes and takes them off
+/// all those lists. Being the target of an unfinished replica move does not count as membership here.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
     record_of(catalog, group, node).is_some_and(|record| {
+        // The epoch rises with each quorum recovery, and is 0 for a group that was never recovered.
+        let was_recovered = record.epoch > 0;
+        let is_member = record.nodes.contains(&me) || record.other_members.contains(&me);
         !is_live(record)
             || record.outcasts.contains(&me)
-            // The epoch rises with each quorum recovery, and is 0 for a group that was never recovered.
-            || (record.epoch > 0
-                && catalog.is_retired(me)
-                && !record.nodes.contains(&me)
-                && !record.other_members.contains(&me))
+            || (was_recovered && catalog.is_retired(me) && !is_member)
     })
 }
 
-/// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas to which their own Raft logs give this name.
+/// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas that have this name in their own Raft logs.
 ///
-/// A record overrides the name in a replica's log. If groups that were bootstrapped by hand share the name, a local one is
-/// preferred.
+/// A local replica qualifies if its record has the name too, or if it has no record. If none qualifies, the result is the recorded
+/// groups with this name. There can be several only if they were bootstrapped by hand.
 pub fn named(catalog: &Catalog, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
     let recorded = catalog.named(name);
     local.retain(|group| {
-        // A group with an id from the directory lacks a record if the group is newer than the catalog, or if a recovery has lost the
-        // record. Such a group counts only if no recorded group has the name.
-        let may_be_unrecorded = group.0 < FIRST_GROUP_ID || recorded.is_empty();
+        // A replica without a record always counts if it was bootstrapped by hand. One with an id from the directory is either newer
+        // than the catalog, or has lost its record in a recovery. It counts only if no recorded group has the name.
+        let counts_without_record = group.0 < FIRST_GROUP_ID || recorded.is_empty();
         recorded.contains(&group.0)
-            || (may_be_unrecorded && record_of(catalog, *group, node).is_none())
+            || (counts_without_record && record_of(catalog, *group, node).is_none())
     });
     if local.is_empty() {
         local.extend(recorded.iter().copied().map(GroupId));

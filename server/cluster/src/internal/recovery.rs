@@ -1,12 +1,13 @@
-//! The rules for recovering from a lost quorum, both for a tenant's group (one that stores client data) and for the directory.
-//! The server calls them when an operator requests a recovery, and when it handles the replicas that a recovery has left out.
+//! The rules for the two recoveries from a lost quorum. The server calls them when an operator requests a recovery, and when it handles
+//! the replicas that a recovery has left out.
 //!
-//! A recovery continues without members that may only be partitioned away. The rules refuse a recovery while a majority still
-//! works, and stop the members that a recovery has left out (the outcasts). `docs/internals/cluster.md#recoveries` gives each
-//! rule with its reason.
+//! - A *quorum recovery* forces a tenant's group (one that stores client data) to continue with some of its members, the *survivors*.
+//!   The members that it leaves out are *outcasts*. The free functions of this module hold its rules.
+//! - A *directory recovery* (`Recovery`) creates the directory anew. The directory is the Raft group that stores the records of all
+//!   nodes and groups. Each node keeps a copy of them, its `Catalog`, and the recovery starts from the newest surviving copy.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups. Each node keeps a copy of these records, its
-//! `Catalog`. The directory itself can be recovered from such a copy.
+//! The nodes that an operator considers lost may only be partitioned away. The rules therefore refuse a recovery while a majority
+//! still works, and stop the outcasts. `docs/internals/cluster.md#recoveries` gives each rule with its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -75,7 +76,7 @@ pub fn check_survivor(
 ) -> Result<(), Status> {
     let (group, term) = (replica.group, replica.term);
     let voters = replica.membership.configuration().voters;
-    let are_quorum = replica.membership.joint.is_none()
+    let survivors_form_quorum = replica.membership.joint.is_none()
         && 2 * voters.intersection(survivors).count() > voters.len();
     if catalog.cluster().is_some() && is_directory(group.0) {
         return Err(refused(format!(
@@ -89,10 +90,12 @@ pub fn check_survivor(
                 "group {group} was recovered without the replica on node {node}: choose another survivor, or import a backup"
             )))
         }
-        // Survivors that form a quorum need a recovery only if one of them is a witness. Only a pinned group, whose members the
-        // operator chooses, can have witnesses. The recovery is refused in other groups, because a survivor could meanwhile
-        // commit entries with a member that is considered lost.
-        Some(record) if are_quorum && !record.is_pinned => Err(refused(RecoveryRefusal::HasQuorum)),
+        // Survivors that form a quorum can normally elect a leader. Recovering them is unsafe, because one of them could meanwhile
+        // commit entries with a member that is considered lost. The exception is a pinned group, whose members the operator chooses. It
+        // can have a witness (a voter without data), and a quorum that includes a witness may still need a recovery.
+        Some(record) if survivors_form_quorum && !record.is_pinned => {
+            Err(refused(RecoveryRefusal::HasQuorum))
+        }
         Some(_) | None => Ok(()),
     }
 }
@@ -146,22 +149,25 @@ impl Recovery {
     /// Records a node's copy. `response` is `None` if the node has not responded.
     pub fn on_copy(&mut self, node: &NodeRecord, response: Option<Description>) {
         let response = response.unwrap_or_default();
-        let own = self.newest.cluster.unwrap_or_default();
+        let newest_cluster = self.newest.cluster.unwrap_or_default();
         // A copy from another cluster's directory counts as no response.
         let copy = response.records.filter(|copy| {
             copy.cluster
-                .is_some_and(|other| other.directory_id == own.directory_id)
+                .is_some_and(|other| other.directory_id == newest_cluster.directory_id)
         });
         self.has_leader |= copy.is_some() && response.hears_leader;
-        let mut newest = Catalog::default();
-        newest.apply(self.newest.clone());
-        if copy.as_ref().is_some_and(|copy| newest.contradicts(copy)) {
+        let mut newest_catalog = Catalog::default();
+        newest_catalog.apply(self.newest.clone());
+        if copy
+            .as_ref()
+            .is_some_and(|copy| newest_catalog.contradicts(copy))
+        {
             self.divergent_node = Some(node.node_id);
         }
         self.has_responded.insert(node.node_id, copy.is_some());
         // A copy's `position` is its generation and revision. The higher position is the newer one.
-        if let Some(copy) =
-            copy.filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&own)))
+        if let Some(copy) = copy
+            .filter(|copy| copy.cluster.as_ref().map(position) > Some(position(&newest_cluster)))
         {
             self.newest = copy;
         }

@@ -44,14 +44,15 @@ pub enum Founding {
     Unlisted,
 }
 
-/// Decides the next step of the candidate `seat` from one response per address. `None` means that no blank seat has responded there.
+/// Decides the next step of the candidate `seat`, which has queried a list of addresses.
 ///
-/// The first `listed` addresses are those of `--join`, which every candidate queries. Only a seat among them may create the
-/// cluster.
+/// `responses` has one entry per address, with `None` if no blank seat has responded there. The first `join_count` addresses are those
+/// of `--join`, which every candidate queries. Only a seat among them may create the cluster, so that all candidates see each other.
 ///
-/// A missing response blocks the creation. Otherwise: 1. a seat loses its disk; 2. the other nodes restart; 3. a script repeats
-/// `cluster init`; 4. a second cluster serves behind the address of the first.
-pub fn founding(seat: u32, listed: usize, responses: &[Option<Waiting>]) -> Founding {
+/// A missing response blocks the creation, because a cluster may exist there. Otherwise: 1. a seat loses its disk; 2. the other nodes
+/// are restarting, and do not respond; 3. a script repeats `cluster init` on the blank seat; 4. a second cluster serves behind the
+/// address of the first.
+pub fn founding(seat: u32, join_count: usize, responses: &[Option<Waiting>]) -> Founding {
     if responses
         .iter()
         .flatten()
@@ -59,13 +60,15 @@ pub fn founding(seat: u32, listed: usize, responses: &[Option<Waiting>]) -> Foun
     {
         return Founding::Yield;
     }
+    // Any other candidate has a higher seat number here. It must yield first.
     let blocks_creation = |response: &Option<Waiting>| {
         response.is_none_or(|other| other.is_candidate && other.seat != seat)
     };
     if let Some(index) = responses.iter().position(blocks_creation) {
         return Founding::Await(index);
     }
-    let own_index = responses[..listed]
+    // All addresses have responded, so `flatten` keeps the indexes.
+    let own_index = responses[..join_count]
         .iter()
         .flatten()
         .position(|other| other.seat == seat);
@@ -108,6 +111,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
     for group in catalog.groups().filter(is_repairable) {
         if let Some(id) = members(group).find(|id| are_ids_of_one_seat(*id, node)) {
+            // The group still lists another disk of this seat. A seat's node id rises with each new disk.
             return Err(if id > node {
                 Unhealed::LaterVoter(id)
             } else if is_retired(&id) {
@@ -121,8 +125,8 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
             // The group has lost its quorum on other nodes, and cannot grow.
             continue;
         }
-        // A former id is removed before its successor at the same address joins. In between, the group has fewer voters (`nodes`) than
-        // it should have (`voters`).
+        // A group replaces a seat's former id in two steps, because both ids have the same address: it removes the former id, and then
+        // adds the new one. In between, the group has fewer voters (`nodes`) than it should have (`voters`).
         if group.nodes.len() < group.voters as usize && !group.nodes.contains(&node) {
             return Err(Unhealed::MissingVoter(group.group_id));
         }

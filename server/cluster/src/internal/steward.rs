@@ -102,12 +102,12 @@ enum Need {
     /// The group was permanently deleted, so the replica must be discarded.
     Purge,
     /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a former directory that a recovery has
-    /// replaced.
+    /// replaced. A failed export is retried until it succeeds, or until the group is purged and its data is no longer wanted.
     SetAside,
-    /// The record says that a recovery has left this replica out.
+    /// The record lists this replica as an outcast, but it still runs. Once it has stopped, the need becomes `SetAside`.
     StopOutcast,
     /// The group has removed this replica, and the replica has not learnt that from its log.
-    Retire,
+    DropRemovedReplica,
     /// The record lists a replica that this node does not have.
     ReportAbsence,
 }
@@ -142,9 +142,9 @@ pub enum Action {
 pub struct Task {
     group: GroupId,
     /// The need at the last step, and the version of the record at that time (see `Steward::version`).
-    last: Option<(Need, (u32, u64))>,
-    /// The time since which `last` has been unchanged.
-    since: Duration,
+    last_state: Option<(Need, (u32, u64))>,
+    /// The time since which `last_state` has been unchanged.
+    unchanged_since: Duration,
     /// The interval until the next step.
     pause: Duration,
 }
@@ -154,8 +154,8 @@ impl Task {
     pub fn new(steward: &Steward, group: GroupId) -> Option<Self> {
         steward.need(group).map(|_| Self {
             group,
-            last: None,
-            since: Duration::ZERO,
+            last_state: None,
+            unchanged_since: Duration::ZERO,
             pause: MIN_STEP_PAUSE,
         })
     }
@@ -164,11 +164,11 @@ impl Task {
     pub fn next(&mut self, steward: &Steward, now: Duration) -> Option<Action> {
         let need = steward.need(self.group)?;
         let state = (need, steward.version(self.group));
-        if self.last.replace(state) != Some(state) {
-            self.since = now;
+        if self.last_state.replace(state) != Some(state) {
+            self.unchanged_since = now;
             self.pause = MIN_STEP_PAUSE;
         }
-        let waited = now.saturating_sub(self.since);
+        let waited = now.saturating_sub(self.unchanged_since);
         let record = steward.catalog.group(self.group.0);
         Some(match (need, record) {
             // `founders` are the group's initial members.
@@ -195,7 +195,7 @@ impl Task {
                 .map_or(Action::Wait, Action::Join),
             (Need::Lead, _) => Action::ConfirmLeadership,
             // An outcast is stopped at once. A removed replica first waits to learn of its removal from its group.
-            (Need::StopOutcast | Need::Retire, Some(record))
+            (Need::StopOutcast | Need::DropRemovedReplica, Some(record))
                 if need == Need::StopOutcast || waited > REMOVAL_TIMEOUT =>
             {
                 assert!(
@@ -206,7 +206,7 @@ impl Task {
                 match (need, record.epoch) {
                     // The replica is exported, because a record does not prove that the remaining members have its writes. Their disks
                     // may have been rolled back.
-                    (Need::Retire, 0) => Action::ExportAndDiscard,
+                    (Need::DropRemovedReplica, 0) => Action::ExportAndDiscard,
                     _ => Action::Stop,
                 }
             }
@@ -217,24 +217,25 @@ impl Task {
         })
     }
 
-    /// Returns the action after [`Action::ConfirmLeadership`]. The status is ignored if the record has changed since the read
-    /// index began.
+    /// Returns the action after [`Action::ConfirmLeadership`], from the group's `status` after the read index. Returns `Action::Wait`
+    /// if the record has changed meanwhile, because the status could then be older than the record.
     pub fn lead(&self, steward: &Steward, status: &GroupStatus, now: Duration) -> Action {
         assert_eq!(
             status.group, self.group,
             "the status is that of the task's group"
         );
-        // After a quorum recovery, the leader tracks only the survivors until it has removed the lost members.
+        // The membership is unsettled during a joint change. It is also unsettled after a quorum recovery, until the lost members are
+        // removed. The leader then has fewer followers than other members.
         let is_membership_settled = status.membership.joint.is_none()
             && status.followers.len() + 1 >= status.membership.members.len();
         if status.leader != Some(steward.node)
             || !is_membership_settled
-            || self.last != Some((Need::Lead, steward.version(self.group)))
+            || self.last_state != Some((Need::Lead, steward.version(self.group)))
         {
             return Action::Wait;
         }
         let logged = steward.replicas.logged(self.group);
-        let fence = logged.fence;
+        let logged_fence = logged.fence;
         let mut report = sighting(self.group, &status.membership, logged);
         // The epoch is a range of terms. Each quorum recovery jumps into a higher one.
         report.epoch = epoch(status.term);
@@ -245,7 +246,8 @@ impl Task {
             return Action::Propose(command);
         }
         report.revision = record.revision;
-        report.is_fenced = record.pending.is_some() && fence == Some(steward.fence(record));
+        report.is_fenced =
+            record.pending.is_some() && logged_fence == Some(steward.wanted_fence(record));
         // A logged fence is reported before any replica move continues, unless the directory has yet to learn of a quorum recovery.
         let is_urgent = report.is_fenced && !shows_unrecorded_recovery(record, &report);
         if !steward.is_catalog_current {
@@ -253,7 +255,12 @@ impl Task {
         } else if record.is_pinned || is_urgent {
             report_if_needed(record, report)
         } else {
-            steward.advance_move(record, status, report, now.saturating_sub(self.since))
+            steward.advance_move(
+                record,
+                status,
+                report,
+                now.saturating_sub(self.unchanged_since),
+            )
         }
     }
 
@@ -347,14 +354,19 @@ impl Steward<'_> {
         unfit
     }
 
-    /// Whether an outcast replica must be kept for now, because the directory has not confirmed that it is an outcast.
+    /// Whether a replica that has stopped as an outcast must be kept for now. A message from the survivors can stop a replica before
+    /// the directory has decided which side wins. The replica is therefore kept in two cases:
+    /// - The record still lists it as a voter.
+    /// - The record shows no recovery at all, and `REMOVAL_TIMEOUT` has not passed with a current catalog.
+    ///
+    /// The replica of a purged group or of a directory is never kept.
     fn must_keep_outcast(&self, record: &GroupRecord, waited: Duration) -> bool {
         let me = self.node.get();
         let is_overdue = self.is_catalog_current && waited > REMOVAL_TIMEOUT;
         let may_record_be_stale =
             record.epoch == 0 && !record.outcasts.contains(&me) && !is_overdue;
-        let is_tenant = record.state() != State::Purged && !is_directory(record.group_id);
-        is_tenant && (may_record_be_stale || record.nodes.contains(&me))
+        let has_tenant_data = record.state() != State::Purged && !is_directory(record.group_id);
+        has_tenant_data && (may_record_be_stale || record.nodes.contains(&me))
     }
 
     fn generation(&self) -> u32 {
@@ -388,7 +400,8 @@ impl Steward<'_> {
         let is_former_directory =
             is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former_directory || self.replicas.is_outcast(group) {
-            // The record may be that of an unrelated group with the same id, whose purge would delete this replica or its export.
+            // Two manually bootstrapped groups can have the same id, so the record may describe an unrelated group. If that group is
+            // purged, `SetAside` would lose this replica's data, because a purge deletes exports too. The replica is then left alone.
             let report = sighting(group, &membership, LoggedSettings::default());
             let is_unrelated_record = record.is_some_and(|record| {
                 !same_group(record, &report) && !record.outcasts.contains(&me)
@@ -428,7 +441,7 @@ impl Steward<'_> {
             let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
             // `configuration` is the log index of a membership. The record has a newer membership, which lacks this node.
             let has_missed_removal = report.configuration < record.configuration;
-            (!reaches_leader && has_missed_removal).then_some(Need::Retire)
+            (!reaches_leader && has_missed_removal).then_some(Need::DropRemovedReplica)
         } else {
             let needs_proposal = self.fence_command(record).is_some()
                 || self.member_with_new_address(record, &membership).is_some();
@@ -457,7 +470,7 @@ impl Steward<'_> {
     }
 
     /// Returns the fence that this version of the record calls for.
-    fn fence(&self, record: &GroupRecord) -> Fence {
+    fn wanted_fence(&self, record: &GroupRecord) -> Fence {
         Fence {
             generation: self.generation(),
             revision: record.revision,
@@ -468,11 +481,11 @@ impl Steward<'_> {
     /// Returns the command that makes a group's log agree with its record, if one is needed. The command sets the group's name, and
     /// whether the group is sealed. A group that loses a name ends the client streams that were opened under that name.
     ///
-    /// A fence needs no current catalog, because the group refuses an outdated fence. While some node runs an older release,
-    /// the command may carry only the name.
+    /// The command is normally a fence. A fence needs no current catalog, because the group refuses an outdated one. A node on an older
+    /// release cannot apply a fence. While such a node exists, a group that has never needed a fence gets a plain rename instead.
     fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
         let logged = self.replicas.logged(GroupId(record.group_id));
-        let wanted = self.fence(record);
+        let wanted = self.wanted_fence(record);
         let name = if wanted.is_sealed { "" } else { &record.name };
         let is_logged =
             logged.name == name && logged.fence.unwrap_or_default().is_sealed == wanted.is_sealed;

@@ -84,19 +84,31 @@ impl Calls {
     }
 }
 
-/// Decides when a client stream ends because its replica is out of service. Holds the first and last time the outage was observed.
+/// Decides when a client stream ends because its replica is out of service.
 #[derive(Debug, Default)]
-pub struct OutageTimer(Option<(Duration, Duration)>);
+pub struct OutageTimer {
+    outage: Option<Outage>,
+}
+
+/// A period in which a replica is out of service. It ends when it has not been observed for `STREAM_OUTAGE_TIMEOUT`.
+#[derive(Debug, Clone, Copy)]
+struct Outage {
+    first_seen_at: Duration,
+    last_seen_at: Duration,
+}
 
 impl OutageTimer {
     /// Records that the replica is out of service. Returns whether the outage has lasted long enough to end the stream.
     pub fn on_outage(&mut self, now: Duration) -> bool {
         let ongoing = self
-            .0
-            .filter(|(_, last)| now < *last + STREAM_OUTAGE_TIMEOUT);
-        let first = ongoing.map_or(now, |(first, _)| first);
-        self.0 = Some((first, now));
-        now >= first + STREAM_OUTAGE_TIMEOUT
+            .outage
+            .filter(|outage| now < outage.last_seen_at + STREAM_OUTAGE_TIMEOUT);
+        let first_seen_at = ongoing.map_or(now, |outage| outage.first_seen_at);
+        self.outage = Some(Outage {
+            first_seen_at,
+            last_seen_at: now,
+        });
+        now >= first_seen_at + STREAM_OUTAGE_TIMEOUT
     }
 }
 

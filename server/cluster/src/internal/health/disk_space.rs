@@ -1,11 +1,13 @@
 //! Decides whether a group's quorum has disk space for new data. The node's periodic health evaluation (`Health::step`) calls it.
 //!
-//! A node is *full* when its disk has only the *reserve* left, which is the space that is kept for deletions. A full node sends
-//! its peers a *notice*, so that each member can refuse puts locally. Otherwise: 1. the leader has more free space than a follower
-//! that the quorum needs; 2. puts use up that follower's reserve; 3. no deletion can commit any more.
+//! A node's *reserve* is the disk space that it keeps for deletions. In this module, a node is *full* when it has at most the reserve
+//! left, and so refuses puts. A group *needs a full voter* if its working voters have no quorum without the full ones. Such a group
+//! must refuse puts on all members. Otherwise: 1. the leader has more free space than a follower that the quorum needs; 2. puts use up
+//! that follower's reserve; 3. no deletion can commit any more.
 //!
-//! Only a leader knows which voters acknowledge entries. Its notice therefore also lists the groups whose quorum needs a full
-//! voter.
+//! Nodes therefore send their peers a *notice* with two facts:
+//! - Whether the sender is full.
+//! - Which of the groups that the sender leads need a full voter. Only a leader knows which voters acknowledge entries.
 //!
 //! Groups that have a quorum without the full node keep accepting puts, which would use up its reserve too. If any group needs
 //! the full node, that node therefore *declines* the other groups: it rejects their entries.
@@ -33,9 +35,9 @@ const MAX_GROUPS_PER_PART: usize = 800;
 /// One node's report about full disks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Notice {
-    /// Whether the node has too little free disk space for puts.
+    /// Whether the sender is full.
     lacks_room: bool,
-    /// The groups that the node leads, and that need a full voter.
+    /// The groups that the sender leads, and that need a full voter.
     groups: Arc<BTreeSet<GroupId>>,
 }
 
@@ -85,7 +87,7 @@ impl Notice {
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
     /// The notice that this node sends.
-    own: Notice,
+    own_notice: Notice,
     /// The peers' notices that report a lack of space, with their times of arrival.
     received: BTreeMap<NodeId, (Duration, Notice)>,
     /// The last notice that was sent to each peer, with the time of sending. Only notices that report a lack of space are kept.
@@ -97,7 +99,7 @@ pub(super) struct FullDisks {
     /// The groups whose entries this node rejects, to save space.
     declined: Arc<BTreeSet<GroupId>>,
     /// The backoff between attempts to transfer the leadership of groups that this node wants to decline.
-    transfers: Backoff,
+    transfer_backoff: Backoff,
 }
 
 impl FullDisks {
@@ -124,21 +126,21 @@ impl FullDisks {
         actions: &mut Vec<Action>,
     ) {
         let node = context.settings.node;
-        self.received.retain(|_, (since, notice)| {
-            context.now < *since + NOTICE_LIFETIME && notice.reports_shortage()
+        self.received.retain(|_, (received_at, notice)| {
+            context.now < *received_at + NOTICE_LIFETIME && notice.reports_shortage()
         });
         for (&peer, (_, notice)) in &self.received {
             verdicts
                 .full_nodes
                 .extend(notice.lacks_room.then_some(peer));
             verdicts
-                .reported_full
+                .needing_full_voter_by_leader
                 .insert(peer, Arc::clone(&notice.groups));
         }
-        self.own.lacks_room = context.observed.disk.refuses_puts();
+        self.own_notice.lacks_room = context.observed.disk.refuses_puts();
         verdicts
             .full_nodes
-            .extend(self.own.lacks_room.then_some(node));
+            .extend(self.own_notice.lacks_room.then_some(node));
 
         // When no disk is full, evaluating an empty list of groups clears the state of an earlier shortage.
         let led_groups = if verdicts.full_nodes.is_empty() {
@@ -146,12 +148,12 @@ impl FullDisks {
         } else {
             led_groups
         };
-        if let Some(led) = led_groups {
-            self.evaluate_groups(context, led, progress, verdicts, actions);
+        if let Some(led_groups) = led_groups {
+            self.evaluate_groups(context, led_groups, progress, verdicts, actions);
         }
         verdicts
-            .reported_full
-            .insert(node, Arc::clone(&self.own.groups));
+            .needing_full_voter_by_leader
+            .insert(node, Arc::clone(&self.own_notice.groups));
         verdicts.needing = Arc::clone(&self.needing);
         verdicts.declined = Arc::clone(&self.declined);
         self.notify(context, actions);
@@ -161,35 +163,37 @@ impl FullDisks {
     fn evaluate_groups(
         &mut self,
         context: StepContext,
-        led: &[LedGroup],
+        led_groups: &[LedGroup],
         progress: &Progress,
         verdicts: &Verdicts,
         actions: &mut Vec<Action>,
     ) {
         let full = &verdicts.full_nodes;
         let needs_full_voter = |led: &&LedGroup| {
-            // The voters that can take part in a commit are "live".
-            let mut live: BTreeSet<_> = working_followers(led, progress).collect();
-            live.insert(context.settings.node);
-            // A full voter counts as live, although it makes no progress while it declines the group.
-            live.extend(full);
-            quorum_needs_full_voter(&led.members, &live, full)
+            let mut working: BTreeSet<_> = working_followers(led, progress).collect();
+            working.insert(context.settings.node);
+            // A full voter counts as working even without progress, because it may merely be declining the group.
+            working.extend(full);
+            quorum_needs_full_voter(&led.members, &working, full)
         };
-        self.own.groups = Arc::new(
-            led.iter()
+        self.own_notice.groups = Arc::new(
+            led_groups
+                .iter()
                 .filter(needs_full_voter)
                 .map(|led| led.group)
                 .collect(),
         );
 
         let (needing, mut declined) = self.partition_by_need(context, verdicts);
-        // Groups are declined only if another group needs the reserve, and half of that reserve is already used.
-        if needing.is_empty() || context.observed.disk.free_space < FreeSpace::FewDeletions {
+        // Groups are declined only if another group needs the reserve, and half of that reserve is already used. The variants of
+        // `FreeSpace` are ordered from most space to least.
+        let is_half_of_reserve_used = context.observed.disk.free_space >= FreeSpace::FewDeletions;
+        if needing.is_empty() || !is_half_of_reserve_used {
             declined.clear();
         }
         self.needing = Arc::new(needing);
         let mut transfers = Vec::new();
-        for led in led {
+        for led in led_groups {
             let is_target = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);
             // A leader cannot decline its own group, so it transfers the leadership first.
             if declined.remove(&led.group)
@@ -199,9 +203,9 @@ impl FullDisks {
             }
         }
         if transfers.is_empty() {
-            self.transfers = Backoff::default();
-        } else if self.transfers.is_due(context.now) {
-            self.transfers
+            self.transfer_backoff = Backoff::default();
+        } else if self.transfer_backoff.is_due(context.now) {
+            self.transfer_backoff
                 .on_attempt(context.now, context.settings.election_time);
             actions.append(&mut transfers);
         }
@@ -218,13 +222,13 @@ impl FullDisks {
         context: StepContext,
         verdicts: &Verdicts,
     ) -> (BTreeSet<GroupId>, BTreeSet<GroupId>) {
-        if !self.own.lacks_room {
+        if !self.own_notice.lacks_room {
             return Default::default();
         }
         let lookups = context.observed.lookups;
         let needs_reserve = |group: &GroupId| {
             let replica = || Some((lookups.members(*group)?, lookups.replica(*group).leader));
-            self.own.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
+            self.own_notice.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
         };
         // The directory (the cluster's metadata group) may always use the reserve, so it is never declined.
         let user_groups = lookups
@@ -238,24 +242,25 @@ impl FullDisks {
     /// notice in flight, so a slow peer does not delay the others.
     fn notify(&mut self, context: StepContext, actions: &mut Vec<Action>) {
         self.sent
-            .retain(|_, (since, _)| context.now < *since + NOTICE_LIFETIME);
+            .retain(|_, (sent_at, _)| context.now < *sent_at + NOTICE_LIFETIME);
         let mut parts = None;
         for &peer in &context.observed.connected {
             let must_send = match self.sent.get(&peer) {
-                Some((since, notice)) => {
-                    context.now >= *since + REPEAT_PERIOD || *notice != self.own
+                Some((sent_at, notice)) => {
+                    context.now >= *sent_at + REPEAT_PERIOD || *notice != self.own_notice
                 }
-                None => self.own.reports_shortage(),
+                None => self.own_notice.reports_shortage(),
             };
             if !must_send || !self.sending.insert(peer) {
                 continue;
             }
-            if self.own.reports_shortage() {
-                self.sent.insert(peer, (context.now, self.own.clone()));
+            if self.own_notice.reports_shortage() {
+                self.sent
+                    .insert(peer, (context.now, self.own_notice.clone()));
             } else {
                 self.sent.remove(&peer);
             }
-            let parts = parts.get_or_insert_with(|| self.own.parts());
+            let parts = parts.get_or_insert_with(|| self.own_notice.parts());
             actions.push(Action::Notify(peer, Arc::clone(parts)));
         }
     }
@@ -269,11 +274,11 @@ fn working_followers(led: &LedGroup, progress: &Progress) -> impl Iterator<Item 
         .filter(|node| !progress.stands_still(led.group, *node))
 }
 
-/// Whether the `live` (working) voters can commit, but not without those whose disks are `full`. A group that has no quorum at all
+/// Whether the `working` voters can commit, but not without those whose disks are `full`. A group that has no quorum at all
 /// yields `false`, because its clients get a different error.
 pub(super) fn quorum_needs_full_voter(
     members: &Configuration,
-    live: &BTreeSet<NodeId>,
+    working: &BTreeSet<NodeId>,
     full: &BTreeSet<NodeId>,
 ) -> bool {
     // A commit needs a quorum, and a member that can be the leader. A witness votes but stores no data, so it cannot lead.
@@ -281,7 +286,7 @@ pub(super) fn quorum_needs_full_voter(
         is_quorum(members, |node| nodes.contains(&node))
             && nodes.iter().any(|&node| members.may_lead(node))
     };
-    can_commit(live) && !can_commit(&(live - full))
+    can_commit(working) && !can_commit(&(working - full))
 }
 
 #[cfg(test)]

@@ -89,7 +89,7 @@ impl Topic {
             Self::CatchingUp => verdicts.catching_up(),
             Self::FailingCalls => verdicts.failing_calls.keys().copied().collect(),
             Self::RefusedPuts => verdicts
-                .reported_full
+                .needing_full_voter_by_leader
                 .values()
                 .flat_map(|groups| groups.iter())
                 .copied()

@@ -1,8 +1,11 @@
 //! Decides when a node with a full or stuck disk transfers its leaderships to peers, and when it asks for them again.
 //! The node's periodic health evaluation (`Health::step`) calls it. A disk is *stuck* if it hangs or returns errors.
 //!
-//! A period with such a disk is an *outage*. Repeated outages show that transfers do not help, so each one doubles a delay. The
-//! delay postpones both the request to lead again and the next transfer from a full disk. Without the delay:
+//! A period with such a disk is an *outage*. During an outage, the node periodically *searches* for a group that it leads and that a
+//! healthy peer may lead. If it finds one, it attempts to transfer its leaderships.
+//!
+//! Repeated outages show that transfers do not help, so each one doubles the *outage delay*. The node waits for that delay before it
+//! transfers leaderships from a full disk, and before it asks to lead again after an outage. Without the delay:
 //! 1. a leader's work fills its disk;
 //! 2. the node transfers its leadership, drops that work, and has free space again;
 //! 3. the new leader's disk fills, and it transfers the leadership back;
@@ -18,11 +21,12 @@ use multiraft_engine::types::NodeId;
 use super::Condition;
 use super::timing::Backoff;
 
-/// The time limit for one attempt to transfer the leaderships. All delays between attempts start from this value.
+/// The time limit for one attempt to transfer the leaderships. The backoff between attempts and the outage delay both start at this
+/// value, and double from there.
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
-/// The number of consecutive outages that cause no delay, because they may be unrelated.
+/// The number of past outages from which the outage delay applies. Fewer outages may be unrelated.
 const UNDELAYED_OUTAGES: u32 = 2;
 /// The maximum number of times that the delay doubles. The delay is capped because a leader with a full disk rejects puts while it
 /// waits, and because the next outage may have another cause.
@@ -58,24 +62,24 @@ pub struct Leadership {
 #[derive(Debug, Default)]
 struct Outage {
     since: Duration,
-    /// The peers that any earlier search has considered. Only a peer outside this set triggers a search before `next_search`, so a peer
-    /// whose health flaps triggers only one.
+    /// The healthy peers of all earlier searches. A new healthy peer triggers a search at once. Peers are never removed from the set,
+    /// so a peer whose health flaps triggers only one such search.
     known_targets: BTreeSet<NodeId>,
     /// The time of the next search for a group whose leadership can be transferred.
-    next_search: Duration,
-    attempts: Backoff,
+    next_search_at: Duration,
+    transfer_backoff: Backoff,
     has_transferred: bool,
 }
 
 impl Leadership {
-    /// Returns the instructions that are due. `targets` are the healthy peers. `can_move` says whether one of them may lead a group
+    /// Returns the instructions that are due. `targets` are the healthy peers. `can_transfer` says whether one of them may lead a group
     /// that this node leads.
     pub fn step(
         &mut self,
         now: Duration,
         condition: Condition,
         targets: &BTreeSet<NodeId>,
-        can_move: impl FnOnce() -> bool,
+        can_transfer: impl FnOnce() -> bool,
     ) -> Vec<Shift> {
         if condition.takes_entries() {
             return Vec::from_iter(self.step_while_healthy(now));
@@ -96,12 +100,12 @@ impl Leadership {
             Condition::Failed | Condition::Well | Condition::NearlyFull => false,
         };
         let has_new_target = !targets.is_subset(&outage.known_targets);
-        let is_search_time = now >= outage.next_search && outage.attempts.is_due(now);
+        let is_search_time = now >= outage.next_search_at && outage.transfer_backoff.is_due(now);
         if may_transfer && (has_new_target || is_search_time) {
             outage.known_targets.extend(targets);
-            outage.next_search = now + SEARCH_PERIOD;
-            if can_move() {
-                outage.attempts.on_attempt(now, TRANSFER_TIMEOUT);
+            outage.next_search_at = now + SEARCH_PERIOD;
+            if can_transfer() {
+                outage.transfer_backoff.on_attempt(now, TRANSFER_TIMEOUT);
                 outage.has_transferred = true;
                 shifts.push(Shift::TransferLeadership(targets.clone()));
             }
@@ -131,7 +135,7 @@ impl Leadership {
             .map(|_| Shift::LeadAgain)
     }
 
-    /// Returns the delay that the past outages cause.
+    /// Returns the outage delay.
     fn delay(&self) -> Duration {
         match self.outages.checked_sub(UNDELAYED_OUTAGES) {
             Some(doublings) => TRANSFER_TIMEOUT * (1 << doublings.min(MAX_DOUBLINGS)),

@@ -1,6 +1,9 @@
 //! The inputs of the node's periodic health evaluation, which is called a *step*.
 //!
 //! The caller collects these raw facts, and the step applies all thresholds. The *directory* is the cluster's metadata group.
+//!
+//! A `Disk` has the two measured properties of a disk: its `FreeSpace` and its `Pace`. `Condition` sums them up for the health rules,
+//! and `NodeCondition` is the coarser form that the API shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,9 +32,11 @@ pub struct Observations<'a> {
     pub connected: BTreeSet<NodeId>,
     /// Whether peers refuse this node's connections.
     pub is_shut_out: bool,
+    /// Whether the node is registered in a directory, and in contact with its leader.
     pub enrolment: Enrolment,
     /// Whether the peers' copies of the directory's records have diverged from this node's copy.
     pub has_conflicting_records: bool,
+    /// The replicas that are not in normal service.
     pub unsettled: Unsettled,
     /// The groups whose calls keep failing, each with the member that failed last. See [`Calls::failing`](super::Calls::failing).
     pub failing_calls: BTreeMap<GroupId, NodeId>,
@@ -90,9 +95,9 @@ pub enum FreeSpace {
     /// All writes.
     #[default]
     Puts,
-    /// Deletions and the entries that leaders send, but no puts from this node's clients.
+    /// Only the reserve is left. It takes deletions and the entries that leaders send, but no puts from this node's clients.
     Deletions,
-    /// Like `Deletions`, but half of the space that is reserved for deletions is used.
+    /// Like `Deletions`, but half of the reserve is used.
     FewDeletions,
     /// No writes.
     Nothing,
@@ -181,6 +186,7 @@ pub enum Enrolment {
 /// The replicas that are not in normal service.
 #[derive(Debug, Clone, Default)]
 pub struct Unsettled {
+    /// The replicas that know no leader.
     pub leaderless: BTreeSet<GroupId>,
     /// The replicas that know a leader, and are still replaying their logs.
     pub led_replays: Vec<GroupId>,
@@ -205,12 +211,13 @@ impl Unsettled {
     }
 }
 
-/// Whether the node has sent the event `member_ready` for a replica that no leader has admitted (confirmed as a member) yet.
+/// The state of a replica that waits for a leader to admit it (confirm it as a member). The node normally sends the event
+/// `member_ready` to its watchers only after that admission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// The event was not sent.
+    /// The event has not been sent yet.
     Withheld,
-    /// The event was sent.
+    /// The event was sent early, because the replica has waited too long for a leader.
     Announced,
 }
 

@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(800);
 const REQUEST_PADDING_BYTES: usize = 4000;
 /// The padding makes a response larger than a jumbo frame.
 const RESPONSE_PADDING_BYTES: usize = 9500;
-/// A path is lossy after this many health checks have each failed right after a successful probe.
+/// A path is lossy after this many *lossy rounds*. In such a round, a probe succeeds and the following health check fails.
 const LOSSY_ROUNDS: u32 = 2;
 /// A peer counts as down, and not as lossy, after this many probes have failed in a row.
 const MAX_FAILED_PROBES: u32 = 3;
@@ -65,7 +65,9 @@ pub fn padding_for(request: &PeerRequest) -> Vec<u8> {
 
 /// The peers that are being checked. Checks are sent only after a sign of trouble, so the map is normally empty.
 #[derive(Debug, Default)]
-pub(super) struct Peers(BTreeMap<NodeId, Peer>);
+pub(super) struct Peers {
+    by_node: BTreeMap<NodeId, Peer>,
+}
 
 /// The state of the checks of one peer.
 #[derive(Debug, Default)]
@@ -84,7 +86,7 @@ struct Peer {
 /// The failed requests to one peer since its last successful health check.
 #[derive(Debug, Default, Clone, Copy)]
 struct Failure {
-    /// The number of further health checks that have failed, each after a successful probe.
+    /// The number of lossy rounds. The first failed health check is not one, because no probe precedes it.
     lossy_rounds: u32,
     /// The number of probes that have failed in a row.
     failed_probes: u32,
@@ -132,6 +134,7 @@ impl Peers {
         let (peer, _) = self.finish_request(node);
         match (&mut peer.failure, peer.check) {
             (None, _) => peer.failure = Some(Failure::default()),
+            // After a failure, a health check is sent only when a probe has succeeded.
             (Some(failure), CheckKind::Health) => {
                 failure.lossy_rounds = failure.lossy_rounds.saturating_add(1);
                 failure.failed_probes = 0;
@@ -150,7 +153,7 @@ impl Peers {
     /// Ends a peer's request in flight. Returns the peer, and the time at which the request was sent.
     fn finish_request(&mut self, node: NodeId) -> (&mut Peer, Duration) {
         let peer = self
-            .0
+            .by_node
             .get_mut(&node)
             .expect("a peer stays while its request is in flight");
         let sent_at = peer
@@ -202,10 +205,10 @@ impl Peers {
         wanted: &BTreeSet<NodeId>,
         actions: &mut Vec<Action>,
     ) {
-        self.0
+        self.by_node
             .retain(|node, peer| wanted.contains(node) || peer.in_flight_since.is_some());
         for &node in wanted {
-            let peer = self.0.entry(node).or_default();
+            let peer = self.by_node.entry(node).or_default();
             if peer.in_flight_since.is_none() && now >= peer.next_request_at {
                 peer.in_flight_since = Some(now);
                 peer.next_request_at = now + CHECK_INTERVAL;
@@ -221,10 +224,13 @@ impl Peers {
         self.select_peers(|peer| peer.response.as_ref().is_some_and(is_healthy))
     }
 
-    /// Whether a peer reports an unhealthy disk, or has not been checked yet. Its disk could then explain why its replicas make no
-    /// progress. Returns false for a peer that has failed to respond.
-    pub fn may_be_unhealthy(&self, node: NodeId) -> bool {
-        let has_failed = self.0.get(&node).is_some_and(|peer| peer.failure.is_some());
+    /// Whether a sick (full, slow or failed) disk could explain why a peer's replicas make no progress. That is the case if the peer
+    /// reports such a disk, or has not been checked yet. A peer that fails to respond has no such excuse, so the result is false.
+    pub fn may_have_sick_disk(&self, node: NodeId) -> bool {
+        let has_failed = self
+            .by_node
+            .get(&node)
+            .is_some_and(|peer| peer.failure.is_some());
         !has_failed && !self.healthy().contains(&node)
     }
 
@@ -236,9 +242,9 @@ impl Peers {
         })
     }
 
-    /// Whether this node is isolated: it and the peers that respond are no majority, and none of those peers knows a leader.
-    pub fn is_alone(&self) -> bool {
-        2 * self.responses().count() < self.0.len()
+    /// Whether this node and the peers that respond are no majority of the checked nodes, and none of those peers knows a leader.
+    pub fn is_leaderless_minority(&self) -> bool {
+        2 * self.responses().count() < self.by_node.len()
             && !self
                 .responses()
                 .any(|(_, response)| response.may_know_leader())
@@ -253,13 +259,13 @@ impl Peers {
     }
 
     fn responses(&self) -> impl Iterator<Item = (NodeId, &Response)> {
-        self.0
+        self.by_node
             .iter()
             .filter_map(|(node, peer)| Some((*node, peer.response.as_ref()?)))
     }
 
     fn select_peers(&self, is_wanted: impl Fn(&Peer) -> bool) -> BTreeSet<NodeId> {
-        let found = self.0.iter().filter(|(_, peer)| is_wanted(peer));
+        let found = self.by_node.iter().filter(|(_, peer)| is_wanted(peer));
         found.map(|(node, _)| *node).collect()
     }
 }
@@ -324,7 +330,11 @@ mod tests {
             ("?...", false),
             ("--..", false),
         ] {
-            assert_eq!(peers_after_check(kinds).is_alone(), want, "{kinds}");
+            assert_eq!(
+                peers_after_check(kinds).is_leaderless_minority(),
+                want,
+                "{kinds}"
+            );
         }
     }
 

@@ -1,8 +1,13 @@
 //! Detects stalled voters in the groups that this node leads. The node's periodic health evaluation (`Health::step`) calls it.
 //! A *visit* is one reading of the replication progress of those groups.
 //!
-//! A voter **stands still** if it lacks committed entries, and has acknowledged nothing between two visits. It is **stalled** if it
-//! stands still for `STALL_TIME`. The cluster moves a voter that stays stalled to another node, so these harmless cases are exempt:
+//! | A voter is said to | if |
+//! |---|---|
+//! | *lag* | it lacks entries of its leader's log. |
+//! | *stand still* | it lacks committed entries, and has acknowledged nothing between two visits. See also `UNCOMMITTED_GRACE_TIME`. |
+//! | be *stalled* | it lacks committed entries, and has acknowledged nothing for `STALL_TIME`. |
+//!
+//! The cluster moves a voter that stays stalled to another node, so these harmless cases do not count as stalled:
 //! - The voter's node has no connection. That fault is reported separately.
 //! - The disk of either node is full or slow.
 //! - The voter waits for a snapshot, which may be queued behind many others.
@@ -10,7 +15,8 @@
 //!
 //! These exemptions do not apply if the network path to the voter is *lossy*, which means that it drops large packets.
 //!
-//! A leader with a bad link can report only a minority of the voters as stalled, because a quorum has each committed entry.
+//! The fault may also be the leader's own link. Even then, only a minority of the voters can count as stalled, because a quorum has
+//! each committed entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,9 +51,9 @@ pub enum Scope {
 pub(super) struct Progress {
     /// The voters that lacked entries at the last visit.
     lagging: BTreeMap<NodeId, BTreeMap<GroupId, Lag>>,
-    /// The nodes with a voter that stands still.
+    /// The nodes with a lagging voter that has acknowledged nothing between the last two visits. These nodes get a health check.
     suspects: BTreeSet<NodeId>,
-    /// The last time at which each node was seen to reduce a backlog of entries from an earlier visit.
+    /// The last time at which each node was seen to catch up in some group. An entry expires after `STALL_TIME`.
     catching_up: BTreeMap<NodeId, Duration>,
     /// The time of the last visit.
     visited_at: Duration,
@@ -86,11 +92,13 @@ impl Progress {
                         lag.since = previous.since;
                         self.suspects.insert(node);
                     }
-                    // The voter has advanced, or lags no more. A busy group always lags by its newest entries, so this counts as catching
-                    // up only if the voter still lacks entries that were committed at the previous visit, or if it stood still before.
+                    // The voter has advanced, or lags no more. That alone is not catching up, because the voters of a busy group always
+                    // lag by the newest entries. The voter must have had a real backlog.
                     lag => {
-                        let is_behind = lag.is_some_and(|lag| lag.matched < previous.commit);
-                        if is_behind || previous.since < self.visited_at {
+                        let lacks_older_commits =
+                            lag.is_some_and(|lag| lag.matched < previous.commit);
+                        let was_standing_still = previous.since < self.visited_at;
+                        if lacks_older_commits || was_standing_still {
                             self.catching_up.insert(node, now);
                         }
                     }
@@ -164,7 +172,7 @@ impl Progress {
         let is_lossy = verdicts.lossy_peers.contains(&node);
         let has_harmless_cause = verdicts.disk.is_sick()
             || !verdicts.reached.contains(&node)
-            || peers.may_be_unhealthy(node)
+            || peers.may_have_sick_disk(node)
             || verdicts.full_nodes.contains(&node)
             || self.catching_up.contains_key(&node);
         if has_harmless_cause && !is_lossy {

@@ -8,9 +8,9 @@
 //! a voter until they have replaced the former id. The seat is then *healed*, and only then is the node ready.
 //! `docs/internals/cluster.md#seats` lists all cases in which a seat waits.
 //!
-//! A node must also prove that it has the disk that its peers know. It does so by being *enrolled*: the cluster's directory (its
-//! metadata group) has recorded the node with its disk. Without a directory, the leader of each group must *admit* the local
-//! replica, which confirms it as a member.
+//! A node must also prove that it has not lost the disk with which its peers know it. There are two such proofs:
+//! - The node is *enrolled*: the cluster's directory (its metadata group) has recorded the node with its disk.
+//! - Without a directory, the leader of each group *admits* the local replica, which confirms it as a member.
 
 use std::fmt;
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub(super) struct Readiness {
     started_at: Option<Duration>,
     /// The replicas that existed at startup, and have not caught up yet.
     behind: Vec<GroupId>,
-    /// The last time at which a replica in `behind` had a leader, and the disk space to catch up.
+    /// The last time at which any of those replicas was able to catch up: it had a leader on another node, and there was disk space.
     could_catch_up_at: Duration,
     /// Whether the seat is known to be healed. It is not checked again after that.
     is_healed: bool,
@@ -77,7 +77,7 @@ impl Readiness {
         actions.extend(self.announce_leaderless(context));
         self.track_startup(context, verdicts);
         let unhealed = self.check_seat(context).err();
-        let is_behind = self.started_at.is_none() || !self.behind.is_empty();
+        let is_catching_up = self.started_at.is_none() || !self.behind.is_empty();
         verdicts
             .unusable_reason()
             .map(Unready::Unusable)
@@ -87,7 +87,7 @@ impl Readiness {
                 .observed
                 .has_conflicting_records
                 .then_some(Unready::ConflictingRecords))
-            .or(is_behind.then_some(Unready::CatchingUp))
+            .or(is_catching_up.then_some(Unready::CatchingUp))
             .or_else(|| {
                 self.group_awaiting_admission(context)
                     .map(Unready::NotAdmitted)
@@ -130,10 +130,10 @@ impl Readiness {
             let replica = lookups.replica(*group);
             // `Puts` means that the disk has space for all kinds of writes.
             let has_space = context.observed.disk.free_space == FreeSpace::Puts;
-            if is_behind(replica) && has_remote_leader(replica) && has_space {
+            if must_catch_up(replica) && has_remote_leader(replica) && has_space {
                 self.could_catch_up_at = context.now;
             }
-            is_behind(replica)
+            must_catch_up(replica)
         });
         let cannot_catch_up =
             context.now > self.could_catch_up_at + context.settings.settling_time();
@@ -146,8 +146,11 @@ impl Readiness {
         }
     }
 
-    /// Returns a group whose leader must admit the local replica before this node is ready. A newly created group is ignored for a
-    /// while, because it must not take a serving node out of its load balancer.
+    /// Returns a group whose leader must admit the local replica before this node is ready.
+    ///
+    /// While no replica of this node is admitted, every waiting replica blocks readiness. Afterwards, a replica blocks it only if it
+    /// has not sent the event `member_ready` (`Admission::Withheld`), and only during startup or after a long wait. A newly created
+    /// group therefore does not take a serving node out of its load balancer.
     fn group_awaiting_admission(&self, context: StepContext) -> Option<GroupId> {
         if context.observed.enrolment != Enrolment::None {
             // The enrolment proves that the node has the disk that its peers know.
@@ -156,18 +159,17 @@ impl Readiness {
         let unsettled = &context.observed.unsettled;
         let blocking = unsettled.unadmitted.iter().find(|(group, admission)| {
             let is_overdue = self.unadmitted.age(context.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
-            // "Withheld" means that the replica has not sent the event `member_ready` yet.
             let is_withheld = **admission == Admission::Withheld;
-            // If no leader has admitted any replica of this node, every waiting replica blocks readiness. Otherwise only a withheld
-            // replica blocks it, either during startup or after a long wait.
             !unsettled.has_admitted
                 || (is_withheld && (self.is_starting(context.now) || is_overdue))
         });
         blocking.map(|(group, _)| *group)
     }
 
-    /// Returns the action that sends `member_ready` for the replicas that have waited too long for a leader. An external controller
-    /// may wait for that event from one initial member before it starts the next. Without the event, no leader could then be elected.
+    /// Returns the action that sends `member_ready` early, for the replicas that have waited too long for a leader. Otherwise:
+    /// 1. an external controller starts one initial member, and waits for its event before it starts the next;
+    /// 2. the event waits for a leader;
+    /// 3. one member cannot elect a leader, so both wait for ever.
     fn announce_leaderless(&self, context: StepContext) -> Option<Action> {
         let leaderless: Vec<_> = self
             .unadmitted
@@ -183,7 +185,7 @@ impl Readiness {
 }
 
 /// Whether a replica still has to catch up. A witness stores no data, so it only needs to know a leader.
-fn is_behind(replica: Replica) -> bool {
+fn must_catch_up(replica: Replica) -> bool {
     match replica.standing {
         Standing::Absent | Standing::Current => false,
         Standing::Witness => replica.leader.is_none(),
@@ -195,7 +197,7 @@ fn is_behind(replica: Replica) -> bool {
 fn can_serve(context: StepContext, verdicts: &Verdicts) -> bool {
     let serves = |group| {
         let replica = context.observed.lookups.replica(group);
-        !is_behind(replica)
+        !must_catch_up(replica)
             && replica
                 .leader
                 .is_some_and(|leader| verdicts.reached.contains(&leader))

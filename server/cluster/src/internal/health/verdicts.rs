@@ -2,6 +2,9 @@
 //!
 //! `Health::step` produces the verdicts. The handler of a client request combines the last verdicts with the current state of the
 //! local [`Replica`]. The loss of a state machine or the election of a leader therefore takes effect before the next check.
+//!
+//! That combination yields an `Obstacle`, the most serious reason why the replica cannot serve. The obstacle then decides whether a
+//! call is forwarded to another member (`Verdicts::fitness`), and whether open streams end (`Verdicts::streams`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,8 +25,10 @@ pub struct Verdicts {
     pub unready: Option<Unready>,
     /// Whether no majority of the peers responds, and no working path leads to a leader.
     pub is_isolated: bool,
-    /// Whether the node's health has just become worse, so that open streams should move to other members. The flag is temporary.
-    /// A stream that opens after it is cleared stays here, because that stream has found no better member.
+    /// Whether the node's health has just become worse, so that open streams should end and reopen on other members.
+    ///
+    /// The flag is cleared after a few seconds. A stream that opens here later is not evicted, because it has already tried the other
+    /// members and found no better one.
     pub is_evicting: bool,
     /// This node, and the connected peers that are not in `lossy_peers`.
     pub reached: BTreeSet<NodeId>,
@@ -35,7 +40,7 @@ pub struct Verdicts {
     /// The nodes that refuse puts for lack of space. The set can include this node.
     pub full_nodes: BTreeSet<NodeId>,
     /// For each leader, the groups that it has reported as unable to form a quorum without a voter whose disk is full.
-    pub reported_full: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
+    pub needing_full_voter_by_leader: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
     /// The groups that need this node's reserve, which is the disk space that a full node keeps for deletions. Every quorum of such
     /// a group includes a voter with a full disk.
     pub needing: Arc<BTreeSet<GroupId>>,
@@ -47,7 +52,7 @@ pub struct Verdicts {
     pub without_quorum: BTreeSet<GroupId>,
     /// The replicas that know no leader, while the other members may still have one.
     pub cut_off: BTreeSet<GroupId>,
-    /// The replicas that have a leader, and take long to catch up.
+    /// The replicas that have a leader, and take long to catch up for the first time since their start.
     pub long_replays: BTreeSet<GroupId>,
     /// The followers that had caught up, and now fail to apply a read index in time.
     pub behind: BTreeSet<GroupId>,
@@ -90,7 +95,8 @@ pub enum Streams {
     Evict,
     /// The streams fail, because the replica has no usable state machine.
     LackState,
-    /// The streams end if this condition lasts. The text completes the sentence "the replica …".
+    /// The streams stay open for now, and end if the obstacle lasts for a few seconds. The text names the obstacle, and completes
+    /// the sentence "the replica …".
     Wait(&'static str),
 }
 
@@ -107,7 +113,7 @@ impl Verdicts {
             healthy_peers: BTreeSet::new(),
             lossy_peers: BTreeSet::new(),
             full_nodes: BTreeSet::new(),
-            reported_full: BTreeMap::new(),
+            needing_full_voter_by_leader: BTreeMap::new(),
             needing: Arc::default(),
             declined: Arc::default(),
             leaderless: BTreeSet::new(),
@@ -176,7 +182,8 @@ impl Verdicts {
     ) -> bool {
         !self.full_nodes.is_empty()
             && replica().is_some_and(|(members, leader)| {
-                let reported_by_leader = leader.and_then(|leader| self.reported_full.get(&leader));
+                let reported_by_leader =
+                    leader.and_then(|leader| self.needing_full_voter_by_leader.get(&leader));
                 reported_by_leader.is_some_and(|groups| groups.contains(&group))
                     || quorum_needs_full_voter(&members, &self.reached, &self.full_nodes)
             })
@@ -184,7 +191,7 @@ impl Verdicts {
 
     /// Returns the most serious reason why the local replica cannot serve, if there is one.
     pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
-        // The obstacle that follows from the replica's Raft state. Corruption and the disk's condition usually override it below.
+        // The obstacle that follows from the replica's Raft state. Corruption and a disk problem take precedence over it below.
         let replica_obstacle = match (replica.standing, replica.leader) {
             (Standing::Absent | Standing::Witness | Standing::NoState, _) => {
                 return Some(Obstacle::NoState);
@@ -209,6 +216,7 @@ impl Verdicts {
             Condition::Failed => Some(Obstacle::NoState),
             Condition::Stuck => Some(Obstacle::Stuck),
             Condition::Full => Some(Obstacle::DiskFull),
+            // Being cut off is more serious than a nearly full disk.
             Condition::NearlyFull if replica_obstacle == Some(Obstacle::CutOff) => replica_obstacle,
             Condition::NearlyFull if self.declined.contains(&group) => Some(Obstacle::DiskFull),
             Condition::NearlyFull => Some(Obstacle::NearlyFull),
@@ -227,8 +235,9 @@ impl Verdicts {
             return Fitness::Fit;
         };
         let leads = replica.leader == Some(self.node);
-        // A nearly full leader serves the call itself if every quorum includes a full disk, so that it can refuse a put. Another member
-        // might accept that put, because it learns of the shortage a moment later, or never if it runs an older release.
+        // A nearly full node normally forwards its calls. A leader whose every quorum includes a full disk serves them itself, so that
+        // it can refuse puts. Another member might accept a put, because it learns of the shortage a moment later, or never if it runs
+        // an older release.
         if obstacle == Obstacle::NearlyFull
             && leads
             && replica.standing == Standing::Current
