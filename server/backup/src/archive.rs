@@ -33,6 +33,7 @@ pub struct Archive {
 }
 
 impl Archive {
+    /// Returns the name in the bucket for a `name` that is relative to the cluster's folder.
     pub(crate) fn path(&self, name: impl std::fmt::Display) -> String {
         format!("{}/{name}", self.directory)
     }
@@ -71,16 +72,20 @@ impl Archive {
     /// uploaded are omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
-        // `parts` splits the listing into consecutive parts. A detached part consists of slices that continue no listed base. The
-        // header of its last slice tells whether that base was lost or never uploaded.
+        // A detached part consists of slices that continue no listed base. The header of its last slice tells whether that base was
+        // lost or never uploaded.
         for (is_detached, part) in parts(&objects) {
-            match is_detached.then(|| self.header(&part[part.len() - 1])) {
-                // The base of these slices never finished its upload, so they are omitted.
-                Some(Ok(header)) if header.lacks_base => {}
-                // A transient error fails the listing. If the header is permanently unreadable, the slices are kept.
-                Some(Err(error)) if !error.is_unreadable() => return Err(error),
-                Some(_) | None => pieces.extend(part),
+            if is_detached {
+                match self.header(&part[part.len() - 1]) {
+                    // The base was still uploading when the slice was written, so its absence is no damage. The slices are omitted.
+                    Ok(header) if header.lacks_base => continue,
+                    // A transient error fails the listing.
+                    Err(error) if !error.is_unreadable() => return Err(error),
+                    // The base is lost, or the header is permanently unreadable. The slices stay in the listing.
+                    Ok(_) | Err(_) => {}
+                }
             }
+            pieces.extend(part);
         }
         Ok(pieces)
     }
@@ -164,8 +169,9 @@ impl Archive {
 
     /// Returns the last readable copy of the records: its index in `copies`, and its content.
     ///
-    /// One flipped bit can look like an unknown key or format, so a single copy with such an error is skipped. Two such copies in a
-    /// row end the search, because this reader then really lacks the key or does not support the format.
+    /// The search goes backwards, and skips missing and damaged copies. A copy with an unknown key or format is skipped too, because
+    /// one flipped bit can cause that error. Two such copies in a row end the search: this reader then really lacks the key, or does
+    /// not support the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
         let (mut first_error, mut unsupported_in_a_row) = (None, 0);
         for (at, copy) in copies.iter().enumerate().rev() {
@@ -203,7 +209,7 @@ impl Archive {
         records: &Records,
         term: u64,
     ) -> Result<RecordsName, Error> {
-        // The name includes the records' version, so that the objects sort from oldest to newest.
+        // The name includes the records' version (generation, revision and term), so that the objects sort from oldest to newest.
         let mut name = RecordsName::new(
             timeline,
             (position(&records.cluster.unwrap_or_default()), term),

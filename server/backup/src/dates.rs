@@ -1,9 +1,10 @@
 //! Detects wrong clocks in a backup, so that a restore to a given time does not silently get data from another time.
 //!
-//! A group's leader uploads objects (snapshots and incremental changes) to a bucket. Each object has two timestamps: `stamp` from its
-//! writer's clock, and `stored` from the bucket's clock. This module compares them for the restore planning, and has no I/O.
+//! A group's leader uploads objects (snapshots and incremental changes) to a bucket. Each object has two timestamps: its name has the
+//! time by its writer's clock, and `stored` is the time by the bucket's clock. This module compares them, and has no I/O.
 //!
-//! The bucket's timestamp alone never overrides the writer's, because copying a bucket gives all objects the time of that copy.
+//! A late bucket timestamp alone does not prove that the writer's clock was behind, because copying a bucket gives all objects the
+//! time of that copy.
 
 use std::time::Duration;
 
@@ -14,49 +15,51 @@ use crate::time::Time;
 /// How far the timestamps of two leaders with correct clocks may be out of order.
 pub(crate) const ORDER_TOLERANCE: Duration = Duration::from_secs(2);
 /// How far a correct clock may differ from the bucket's timestamp. The tolerance allows for a small upload and its retries.
-pub(crate) const TOLERANCE: Duration = Duration::from_secs(60);
+pub(crate) const BUCKET_TOLERANCE: Duration = Duration::from_secs(60);
 /// The assumed minimum speed of a large upload.
-const BYTES_PER_SECOND: u64 = 1 << 20;
+const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRONG_CLOCK: &str =
     "a clock may have been wrong, so check that the point is from the right time";
 
 /// An object name that contains its writer's timestamp.
 pub trait Stamped {
-    fn stamp(&self) -> Time;
+    fn writer_time(&self) -> Time;
 }
 
 impl Stamped for Piece {
-    fn stamp(&self) -> Time {
+    fn writer_time(&self) -> Time {
         self.time
     }
 }
 
 impl Stamped for RecordsName {
-    fn stamp(&self) -> Time {
+    fn writer_time(&self) -> Time {
         self.time
     }
 }
 
-/// Returns `stamp`, the writer's timestamp. If `stamp` is more than `TOLERANCE` ahead of the bucket's timestamp, the writer's clock is
-/// taken to be wrong, and `stored` is returned.
-pub(crate) fn capped(stamp: Time, stored: Time) -> Time {
-    if stamp.minus(TOLERANCE) > stored {
+/// Returns `writer_time`, unless it is more than `BUCKET_TOLERANCE` ahead of the bucket's timestamp `stored`. The writer's clock is
+/// then taken to be wrong, and `stored` is returned.
+pub(crate) fn cap_by_bucket_time(writer_time: Time, stored: Time) -> Time {
+    if writer_time.minus(BUCKET_TOLERANCE) > stored {
         stored
     } else {
-        stamp
+        writer_time
     }
 }
 
 impl<N: Stamped> Listed<N> {
-    /// Returns the writer's timestamp, limited by the bucket's as in [`capped`].
-    pub(crate) fn capped(&self) -> Time {
-        capped(self.name.stamp(), self.stored)
+    /// Returns the writer's timestamp, limited by the bucket's as in [`cap_by_bucket_time`].
+    pub(crate) fn capped_time(&self) -> Time {
+        cap_by_bucket_time(self.name.writer_time(), self.stored)
     }
 
     /// Whether the two timestamps differ by more than the tolerance and the upload's duration can explain.
     fn is_skewed(&self) -> bool {
-        let max_upload_time = TOLERANCE + Duration::from_secs(self.bytes / BYTES_PER_SECOND);
-        self.name.stamp() != self.capped() || self.name.stamp() < self.stored.minus(max_upload_time)
+        let max_upload_time =
+            BUCKET_TOLERANCE + Duration::from_secs(self.bytes / MIN_UPLOAD_BYTES_PER_SECOND);
+        self.name.writer_time() != self.capped_time()
+            || self.name.writer_time() < self.stored.minus(max_upload_time)
     }
 }
 
@@ -67,33 +70,39 @@ impl<N: Stamped> Listed<N> {
 ///
 /// That rule prevents this failure: 1. a leader's clock is two hours behind; 2. its upload appears to be two hours older than it is;
 /// 3. a restore to a time within those hours selects that upload, and gets later data.
-pub(crate) fn ends<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
+pub(crate) fn end_times<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     let mut latest = Time::default();
     let end = |object: &Listed<N>| {
-        let stamp = object.name.stamp();
-        let is_backdated = stamp < latest.min(object.stored).minus(ORDER_TOLERANCE);
-        latest = latest.max(object.capped());
-        if is_backdated { object.stored } else { stamp }
+        let writer_time = object.name.writer_time();
+        let is_backdated = writer_time < latest.min(object.stored).minus(ORDER_TOLERANCE);
+        latest = latest.max(object.capped_time());
+        if is_backdated {
+            object.stored
+        } else {
+            writer_time
+        }
     };
     history.iter().map(end).collect()
 }
 
 /// Removes the marks whose times are out of order, and returns whether any was removed.
 ///
-/// A mark records when the group reached a revision. Its time must not be before that of a preceding mark, or after `end`. A mark for
-/// a revision beyond `previous_object` must not be older than that object either.
-pub(crate) fn keep_ordered(
+/// A mark records when the group reached a revision. The `marks` belong to the object that follows `previous_object`, and that was
+/// written at `object_time`. A mark is out of order if one of these holds by more than `ORDER_TOLERANCE`:
+/// - Its time is before that of a preceding mark, or after `object_time`.
+/// - Its revision is beyond `previous_object`, but its time is before that object's.
+pub(crate) fn remove_disordered_marks(
     marks: &mut Vec<Mark>,
     previous_object: Option<&Listed>,
-    end: Time,
+    object_time: Time,
 ) -> bool {
     let (mut latest, mut is_disordered) = (Time::default(), false);
     marks.retain(|mark| {
         let earlier = previous_object.filter(|it| it.name.revision < mark.revision);
-        latest = latest.max(earlier.map_or(latest, Listed::capped));
+        latest = latest.max(earlier.map_or(latest, Listed::capped_time));
         let time = Time(mark.millis);
         let is_ordered =
-            latest.minus(ORDER_TOLERANCE) <= time && time.minus(ORDER_TOLERANCE) <= end;
+            latest.minus(ORDER_TOLERANCE) <= time && time.minus(ORDER_TOLERANCE) <= object_time;
         if is_ordered {
             latest = latest.max(time);
         }
@@ -103,43 +112,45 @@ pub(crate) fn keep_ordered(
     is_disordered
 }
 
-/// Returns a warning if the writers' clocks and the bucket's clock disagree on which objects existed at `time`. The bucket's timestamps
-/// are ignored for times before `first_upload`, because the bucket may be a later copy.
+/// Returns a warning if the writers' clocks and the bucket's clock disagree on which objects existed at `time`.
+///
+/// `first_upload` is the earliest bucket timestamp of the backup. If `time` is before it, the bucket may be a later copy, so a large
+/// difference between an object's two timestamps causes no warning by itself.
 pub(crate) fn clock_warning<N: Stamped>(
     history: &[Listed<N>],
     time: Time,
     first_upload: Time,
 ) -> Option<String> {
-    let ends = ends(history);
+    let end_times = end_times(history);
     // The index of the object that follows the last one that had ended by `time`.
-    let first_incomplete = ends
+    let first_incomplete = end_times
         .iter()
         .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
-    // A bucket on its writer's own disk shares the writer's wrong clock, so only the order of the objects reveals the error. The sign is
-    // that the last object before `time` follows an object with a much later timestamp.
+    // A bucket on its writer's own disk shares the writer's wrong clock, so only the order of the objects reveals the error: the last
+    // object that had ended by `time` follows an object with a much later timestamp.
     if let Some((last, earlier)) = history[..first_incomplete].split_last()
-        && let Some(latest) = earlier.iter().map(Listed::capped).max()
+        && let Some(latest) = earlier.iter().map(Listed::capped_time).max()
         && latest > time
-        && latest.minus(TOLERANCE) > last.name.stamp()
+        && latest.minus(BUCKET_TOLERANCE) > last.name.writer_time()
     {
-        let stamp = last.name.stamp();
+        let writer_time = last.name.writer_time();
         return Some(format!(
-            "{WRONG_CLOCK}: an upload of {stamp} follows one of {latest}"
+            "{WRONG_CLOCK}: an upload of {writer_time} follows one of {latest}"
         ));
     }
-    // An object is suspect if it was backdated to before `time`. It is also suspect if its two timestamps differ too much, and could
-    // change which objects the restore uses.
     let clocks_disagree = |(at, object): &(usize, &Listed<N>)| {
-        let has_ended = object.name.stamp() <= time;
-        let affects_choice = *at == first_incomplete || has_ended != (object.stored <= time);
-        (has_ended && ends[*at] > time)
-            || (affects_choice && object.is_skewed() && first_upload <= time)
+        let existed_by_writer = object.name.writer_time() <= time;
+        let existed_by_bucket = object.stored <= time;
+        let is_backdated_across_time = existed_by_writer && end_times[*at] > time;
+        // Whether the object's timestamps can change which objects the restore uses.
+        let affects_choice = *at == first_incomplete || existed_by_writer != existed_by_bucket;
+        is_backdated_across_time || (affects_choice && object.is_skewed() && first_upload <= time)
     };
     let (_, object) = history.iter().enumerate().find(clocks_disagree)?;
     Some(format!(
         "{WRONG_CLOCK}: an upload is from {} by its node, and from {} by the bucket",
-        object.name.stamp(),
+        object.name.writer_time(),
         object.stored
     ))
 }

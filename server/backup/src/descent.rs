@@ -26,16 +26,18 @@ use crate::plan::{Plan, chain};
 use crate::restore::Verdict;
 use crate::ship::Position;
 
-/// The end of a timeline in the bucket.
+/// The end of a timeline in the bucket. Its methods compare it with a `Cut`, which is a consistent view of the group's state.
 pub struct Tip {
     pub timeline: Timeline,
-    /// The end of the last chain, or `None` if the timeline needs a base.
+    /// The end of the last chain. `None` means that the timeline needs a base: it has none, or its chain's last object is unreadable.
     pub position: Option<Position>,
     /// The newest base, if there is one, and the slices from its revision on.
     objects: Vec<Listed>,
-    /// The term, compacted revision and digest at `position`.
+    /// The group's term at `position`.
     term: u64,
+    /// The revision at which the group's key-value history was compacted at `position`.
     compacted: i64,
+    /// The group's digest at `position`, if the object has one.
     digest: Option<u64>,
 }
 
@@ -56,8 +58,8 @@ pub enum Descent {
 
 impl Descent {
     /// Returns `Proven` if the digests match, and `Diverged` if they differ.
-    fn by_digest(matches: std::io::Result<bool>) -> Result<Self, Error> {
-        Ok(if matches.map_err(Error::Source)? {
+    fn of_comparison(digests_match: std::io::Result<bool>) -> Result<Self, Error> {
+        Ok(if digests_match.map_err(Error::Source)? {
             Self::Proven
         } else {
             Self::Diverged
@@ -66,8 +68,7 @@ impl Descent {
 }
 
 impl Tip {
-    /// Returns the revision at which the chain ends. The `Cut` (a view of the group's state) that is passed to [`Self::descent`] must
-    /// hold the changes after this revision.
+    /// Returns the revision at which the chain ends. The cut for [`Self::descent`] must hold the changes after this revision.
     pub fn revision(&self) -> Option<i64> {
         self.position.map(|position| position.revision)
     }
@@ -90,51 +91,51 @@ impl Tip {
 
     /// Whether the chain was written after a quorum recovery (a forced recovery from a lost quorum) that a group in `term` has missed.
     pub fn follows_recovery_after(&self, term: u64) -> bool {
-        self.recoveries(self.term) > self.recoveries(term)
+        self.recovery_count(self.term) > self.recovery_count(term)
     }
 
     /// Returns the number of quorum recoveries up to this term. Each recovery raises the term by a fixed, large step.
-    fn recoveries(&self, term: u64) -> u64 {
+    fn recovery_count(&self, term: u64) -> u64 {
         Timeline::of_term(self.timeline.group, term).number
     }
 
-    /// Compares the group's state with this tip by their digests, without a request to the bucket. `cut` is a consistent view of
-    /// that state.
+    /// Compares the group's state in `cut` with this tip by their digests, without a request to the bucket.
     pub fn descent(&self, cut: &Cut) -> Result<Descent, Error> {
         let (revision, index) = cut.end();
         let is_later = |it: &Listed| it.name.revision > revision || it.name.index > index;
         if self.term > cut.term() || self.objects.iter().any(is_later) {
             return Ok(Descent::Behind);
         }
-        let Some(end) = self.revision() else {
+        let Some(chain_end) = self.revision() else {
             return Ok(Descent::Unknown);
         };
-        // The history differs if the group has had a quorum recovery since the chain's end, or lacks one of its compactions.
-        if self.recoveries(self.term) < self.recoveries(cut.term())
+        // The history differs if the group has had a quorum recovery since the chain's end, or lacks a compaction that the chain has.
+        if self.recovery_count(self.term) < self.recovery_count(cut.term())
             || cut.compacted() < self.compacted
         {
             return Ok(Descent::Diverged);
         }
         // A compaction beyond the chain's end can drop changes that the chain lacks, so the two digests cannot be compared.
-        if cut.compacted() > end {
+        if cut.compacted() > chain_end {
             return Ok(Descent::Unknown);
         }
         // The stored digest is directly comparable only if the group has had no compaction since the chain's end.
         match self.digest.filter(|_| cut.compacted() == self.compacted) {
-            Some(digest) => Descent::by_digest(cut.follows_digest(digest)),
+            Some(digest) => Descent::of_comparison(cut.follows_digest(digest)),
             None => Ok(Descent::NeedsJoin),
         }
     }
 }
 
 impl Archive {
-    /// Returns the end of a group's newest timeline, or of `lowest` if the bucket has no later one.
+    /// Returns the end of a group's newest timeline. `lowest` is the earliest timeline that the group's term allows, and is used if the
+    /// bucket has no later one.
     pub fn tip(&self, lowest: Timeline) -> Result<Tip, Error> {
-        let numbers = self
+        let timeline_numbers = self
             .bucket
             .folders(&self.path(group_folder(lowest.group)))?;
         let timeline = Timeline {
-            number: numbers.into_iter().fold(lowest.number, u64::max),
+            number: timeline_numbers.into_iter().fold(lowest.number, u64::max),
             ..lowest
         };
         let base: Option<Listed> = self.list(&timeline.folder(Kind::Base), None)?.pop();
@@ -189,12 +190,12 @@ impl Archive {
         if unless_unreadable(joined)?.is_none() {
             return Ok(Descent::Unknown);
         }
-        // The next slice records a current digest, so that the next leader need not read the chain again.
+        // The flag makes the next slice record a current digest, so that the next leader need not read the chain again.
         if let Some(position) = &mut tip.position {
             position.needs_digest = true;
         }
         // `leads_to` applies the cut's changes to the merged chain, and compares the result with the group's digest.
-        Descent::by_digest(join.leads_to(cut))
+        Descent::of_comparison(join.leads_to(cut))
     }
 }
 

@@ -13,14 +13,14 @@ use prost::Message;
 
 use crate::Error;
 use crate::archive::Archive;
-use crate::dates::{ORDER_TOLERANCE, TOLERANCE, capped};
+use crate::dates::{BUCKET_TOLERANCE, ORDER_TOLERANCE, cap_by_bucket_time};
 use crate::name::{HEARTBEATS, HeartbeatName, Listed};
 use crate::retention::Keep;
 use crate::time::Time;
 
 /// The number of backup intervals between two heartbeats of a node that has uploaded nothing new.
 pub const IDLE_INTERVALS: u32 = 10;
-/// The extra time that a backup may take, beyond the allowed number of intervals, before it counts as late.
+/// The extra time before a backup counts as late. It is added to a limit that is measured in backup intervals.
 pub const GRACE: Duration = Duration::from_secs(10);
 
 /// The body of a heartbeat. For compatibility, fields may only be added.
@@ -85,7 +85,7 @@ pub struct Heartbeats {
     newest: Option<Heartbeat>,
     /// The time of the last upload of a heartbeat, by the bucket's clock.
     pub(crate) stored: Time,
-    /// The most advanced claim for each group.
+    /// The most advanced claim for each group: the one with the latest end, and then with the latest `complete_millis`.
     pub claims: BTreeMap<u32, Claim>,
 }
 
@@ -96,14 +96,14 @@ impl Heartbeats {
         *known = claim.max(*known);
     }
 
-    /// Returns the time of the cluster's newest heartbeat.
+    /// Returns the time of the cluster's newest heartbeat, by its writer's clock.
     pub fn last(&self) -> Option<Time> {
         self.newest.as_ref().map(|newest| Time(newest.millis))
     }
 
-    /// Fails if this machine's time `now` is more than `TOLERANCE` before the bucket's timestamp of the last heartbeat.
+    /// Fails if this machine's time `now` is more than `BUCKET_TOLERANCE` before the bucket's timestamp of the last heartbeat.
     pub fn check_clock(&self, now: Time) -> Result<(), Error> {
-        if now < self.stored.minus(TOLERANCE) {
+        if now < self.stored.minus(BUCKET_TOLERANCE) {
             return Err(Error::ClockBehind {
                 now,
                 stored: self.stored,
@@ -114,7 +114,9 @@ impl Heartbeats {
 
     /// Whether the cluster is running, and only looks stopped because its clock is behind the bucket's.
     pub(crate) fn is_running_with_slow_clock(&self, now: Time) -> bool {
-        self.last() < Some(self.stored.minus(TOLERANCE)) && !self.is_overdue(self.stored, now)
+        let is_writer_clock_behind = self.last() < Some(self.stored.minus(BUCKET_TOLERANCE));
+        let is_recent_by_bucket_clock = !self.is_overdue(self.stored, now);
+        is_writer_clock_behind && is_recent_by_bucket_clock
     }
 
     /// Returns the retention time that the newest heartbeat states.
@@ -137,14 +139,13 @@ impl Heartbeats {
     /// claim, which means that some are missing.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
         let last = objects.last().filter(|it| it.name.timeline.group == group);
-        // `capped` returns the writer's timestamp, unless that is far ahead of the bucket's clock.
-        let time = last.map_or(Time::default(), Listed::capped);
+        let time = last.map_or(Time::default(), Listed::capped_time);
         let last = last.map(|object| object.name);
         let Some(claim) = self.claims.get(&group) else {
             return Some(time);
         };
-        let end = last.map(|last| (last.timeline.number, last.revision, last.index));
-        (end >= Some(claim.end())).then(|| time.max(Time(claim.complete_millis)))
+        let listed_end = last.map(|last| (last.timeline.number, last.revision, last.index));
+        (listed_end >= Some(claim.end())).then(|| time.max(Time(claim.complete_millis)))
     }
 }
 
@@ -160,13 +161,12 @@ impl Archive {
             };
             // Limit the times by the bucket's clock. Otherwise a clock that was ahead would make the backup look current for days
             // after its cluster has stopped.
-            let written = Time(heartbeat.millis);
-            heartbeat.millis = capped(written, object.stored).0;
+            let writer_time = Time(heartbeat.millis);
+            heartbeat.millis = cap_by_bucket_time(writer_time, object.stored).0;
+            let clock_ahead_millis = writer_time.0 - heartbeat.millis;
             for mut claim in heartbeat.claims.drain(..) {
-                claim.retract_after(written);
-                claim.complete_millis = claim
-                    .complete_millis
-                    .saturating_sub(written.0 - heartbeat.millis);
+                claim.retract_after(writer_time);
+                claim.complete_millis = claim.complete_millis.saturating_sub(clock_ahead_millis);
                 all.note(claim);
             }
             all.stored = all.stored.max(object.stored);

@@ -12,9 +12,10 @@ pub(crate) const MAX_MARKS: usize = 1024;
 /// The marks of one group that have not been uploaded yet.
 #[derive(Debug, Default)]
 pub struct Marks {
-    list: Vec<Mark>,
+    /// The marks, oldest first.
+    pending: Vec<Mark>,
     /// The latest sample, even if its revision is not new.
-    last: Option<Mark>,
+    last_sample: Option<Mark>,
     behind_since: Option<Time>,
     is_thinned: bool,
 }
@@ -34,37 +35,38 @@ impl Marks {
     pub fn sample(&mut self, now: Time, revision: Option<i64>) {
         // If the clock goes back, `behind_since` follows it. Otherwise the backup would show no lag until the clock has caught up.
         self.behind_since = self.behind_since.map(|since| since.min(now));
-        let known = self.last.map(|last| last.revision);
-        let Some(revision) = revision.max(known) else {
+        let last_revision = self.last_sample.map(|last| last.revision);
+        let Some(revision) = revision.max(last_revision) else {
             return;
         };
         let mark = Mark {
             millis: now.0,
             revision,
         };
-        let previous_mark = self.last.replace(mark);
-        if Some(revision) == known {
+        let previous_sample = self.last_sample.replace(mark);
+        if Some(revision) == last_revision {
             return;
         }
-        if self.list.is_empty() {
-            // The previous mark ends an idle period. It is kept, so that the period can be restored even if later changes are lost.
-            self.list.extend(previous_mark);
-        } else if self.list.len() >= MAX_MARKS {
+        if self.pending.is_empty() {
+            // The group was idle until the previous sample. That sample is kept as a mark, so that a restore to a time within the idle
+            // period works even if the later changes are lost.
+            self.pending.extend(previous_sample);
+        } else if self.pending.len() >= MAX_MARKS {
             self.thin();
         }
-        self.list.push(mark);
+        self.pending.push(mark);
         self.note_behind(now);
     }
 
-    /// Drops marks to free space. Time is divided into equal steps, and the last mark of each step is kept, as is the oldest mark of
-    /// the list. The length of a step doubles as the outage gets longer.
+    /// Drops marks to free space. Time is divided into equal steps, and the last mark of each step is kept, as is the oldest
+    /// mark. The length of a step doubles as the outage gets longer.
     fn thin(&mut self) {
-        let (first, last) = (self.list[0], self.list[self.list.len() - 1]);
+        let (first, last) = (self.pending[0], self.pending[self.pending.len() - 1]);
         let span = last.millis.abs_diff(first.millis);
         let step = (2 * span / MAX_MARKS as u64 + 1).next_power_of_two();
-        let steps = self.list[1..].chunk_by(|a, b| a.millis / step == b.millis / step);
+        let steps = self.pending[1..].chunk_by(|a, b| a.millis / step == b.millis / step);
         let kept = steps.map(|marks| marks[marks.len() - 1]);
-        self.list = std::iter::once(first).chain(kept).collect();
+        self.pending = std::iter::once(first).chain(kept).collect();
         self.is_thinned = true;
     }
 
@@ -75,7 +77,7 @@ impl Marks {
 
     /// Returns the marks up to and including `revision`.
     pub fn up_to(&self, revision: i64) -> Vec<Mark> {
-        self.list
+        self.pending
             .iter()
             .copied()
             .filter(|mark| mark.revision <= revision)
@@ -84,13 +86,13 @@ impl Marks {
 
     /// Records a successful upload: the bucket has all changes up to `revision`, which the group had at `time`.
     pub fn on_shipped(&mut self, time: Time, revision: i64) {
-        self.list.retain(|mark| mark.revision > revision);
-        self.list.shrink_to_fit();
-        // Marks can be missing only between two remaining marks, so the flag is cleared once fewer than two remain.
-        self.is_thinned &= self.list.len() > 1;
-        self.behind_since = self.list.first().map(|mark| Time(mark.millis));
-        if self.last.is_none_or(|last| last.revision < revision) {
-            self.last = Some(Mark {
+        self.pending.retain(|mark| mark.revision > revision);
+        self.pending.shrink_to_fit();
+        // `thin` drops marks only between two others, so `is_thinned` is cleared once fewer than two marks remain.
+        self.is_thinned &= self.pending.len() > 1;
+        self.behind_since = self.pending.first().map(|mark| Time(mark.millis));
+        if self.last_sample.is_none_or(|last| last.revision < revision) {
+            self.last_sample = Some(Mark {
                 millis: time.0,
                 revision,
             });

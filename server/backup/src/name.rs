@@ -10,12 +10,15 @@
 //! nodes/NODE-SLOT
 //! ```
 //! The numbers in the last path segment have 20 digits, so names sort numerically. Readers ignore any other name.
+//! `REVISION` and `INDEX` are the revision and the log index at which a base or a slice ends. A base has no history before the
+//! revision `COMPACTED`, and a slice has the changes after the revision `AFTER`.
 //!
 //! A *timeline* is one branch of a group's history. A new timeline begins when the group loses writes that the bucket already has.
 //!
-//! The directory's *generation* is a number that rises with each recovery of the directory. The lower 16 bits of `GENERATION` hold
-//! that number, and the upper 16 bits hold the records' timeline ([`RecordsName::timeline`]). A later timeline therefore sorts last,
-//! even for a release that reads the whole field as the generation.
+//! The directory's *generation* is a number that rises with each recovery of the directory. The records have a timeline too, which
+//! rises with each rollback of the directory ([`RecordsName::timeline`]). `GENERATION` holds both numbers: the timeline in its upper
+//! 16 bits, and the generation in its lower 16 bits. A later timeline therefore sorts last, even for a release that reads the whole
+//! field as the generation.
 
 use std::fmt::{self, Display};
 
@@ -103,8 +106,9 @@ fn numbers<const COUNT: usize>(text: &str) -> Option<[u64; COUNT]> {
 
 impl Name for Piece {
     fn parse(text: &str) -> Option<Self> {
-        let [_, group, number, kind, last] = text.split('/').collect::<Vec<_>>().try_into().ok()?;
-        let [revision, index, from, time] = numbers(last)?;
+        let [_, group, number, kind, file_name] =
+            text.split('/').collect::<Vec<_>>().try_into().ok()?;
+        let [revision, index, from, time] = numbers(file_name)?;
         let piece = Self {
             timeline: Timeline {
                 group: group.parse().ok()?,
@@ -153,7 +157,7 @@ const GENERATION_BITS: u32 = 16;
 /// The name of an object with all records of the directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RecordsName {
-    /// The position of the records. The upper bits of its generation hold the timeline.
+    /// The version of the records. Its first number has the timeline in its upper bits, and the generation in its lower bits.
     pub position: RecordsPosition,
     pub time: Time,
 }
@@ -170,13 +174,15 @@ impl RecordsName {
 
     /// Returns the timeline: the number of times that the directory has lost records which the bucket already had.
     pub fn timeline(self) -> u32 {
-        self.position.0.0 >> GENERATION_BITS
+        let ((timeline_and_generation, _), _) = self.position;
+        timeline_and_generation >> GENERATION_BITS
     }
 
-    /// Returns the position as the directory counts it, without the timeline.
+    /// Returns the version as the directory counts it, without the timeline.
     pub fn in_directory(self) -> RecordsPosition {
-        let ((generation, revision), term) = self.position;
-        ((generation % (1 << GENERATION_BITS), revision), term)
+        let ((timeline_and_generation, revision), term) = self.position;
+        let generation = timeline_and_generation % (1 << GENERATION_BITS);
+        ((generation, revision), term)
     }
 }
 

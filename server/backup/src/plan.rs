@@ -2,8 +2,10 @@
 //!
 //! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). The name of such an object is a `Piece`.
 //! That name gives the revision and the time at which the object ends. Its `from` is the revision that a slice follows, or the oldest
-//! revision that a base contains. A restore reads one base and the slices after it. A missing slice leaves a *hole*, which is damage.
+//! revision that a base contains. A restore reads one base and the slices after it.
+//!
 //! A *gap* is any range of revisions that cannot be restored, for example because the group compacted them before their upload.
+//! A *hole* is the place of a lost slice. A hole is always damage, whereas a gap need not be.
 //!
 //! To restore to a time, that time must be translated into a revision. The header of each object therefore has *marks*, which
 //! record the revision that the group had at certain times.
@@ -89,7 +91,7 @@ pub struct Plan {
     /// A base and its slices.
     pub(crate) chain: Vec<Listed>,
     /// The number of objects in `chain` that end at or before the point.
-    pub(crate) ended: usize,
+    pub(crate) ended_count: usize,
 }
 
 impl Plan {
@@ -101,14 +103,14 @@ impl Plan {
             moment: Moment::end_of(last),
             is_approximate: false,
             point: Point::Newest,
-            ended: objects.len(),
+            ended_count: objects.len(),
             chain: objects,
         }
     }
 
     /// Returns where the chain's object with index `at` ends, relative to the point.
     pub(crate) fn ending(&self, at: usize) -> Ending {
-        if at >= self.ended {
+        if at >= self.ended_count {
             Ending::After
         } else if self.point == Point::Revision(self.chain[at].name.revision) {
             Ending::AtRevision
@@ -134,8 +136,9 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
     // The revision and the log index at which the chain ends so far.
     let mut end: Option<(i64, u64)> = None;
     objects.iter().filter(move |Listed { name, .. }| {
-        let continues =
-            end.is_none_or(|end| !name.is_base() && name.from <= end.0 && name.end() > end);
+        let continues = end.is_none_or(|(revision, index)| {
+            !name.is_base() && name.from <= revision && name.end() > (revision, index)
+        });
         if continues {
             end = Some(name.end());
         }
@@ -145,21 +148,26 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
 
 /// Splits a history into consecutive parts, and returns each with a flag `is_detached`.
 ///
-/// A detached part consists of slices that continue no base, because a hole precedes them. The other parts have no such slices.
+/// A detached part consists of slices that continue no base, because a hole precedes them or their base is missing. The other parts
+/// have no such slices.
 pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
     lines(history).flat_map(|mut line| {
         // The last revision that is reachable from a base.
-        let mut end = None;
-        let mut lacks_base = move |Listed { name, .. }: &Listed| {
-            let lacks_base = !name.is_base() && end.is_none_or(|end| name.from > end);
-            end = if lacks_base { end } else { Some(name.revision) };
-            lacks_base
+        let mut reached: Option<i64> = None;
+        // The closure returns whether an object is detached, and otherwise advances `reached` to that object. A second call for the
+        // same object gives the same result.
+        let mut visit = move |Listed { name, .. }: &Listed| {
+            let is_detached = !name.is_base() && reached.is_none_or(|reached| name.from > reached);
+            if !is_detached {
+                reached = Some(name.revision);
+            }
+            is_detached
         };
         std::iter::from_fn(move || {
-            let is_detached = lacks_base(line.first()?);
+            let is_detached = visit(line.first()?);
             let count = line
                 .iter()
-                .take_while(|it| lacks_base(it) == is_detached)
+                .take_while(|it| visit(it) == is_detached)
                 .count();
             Some((is_detached, line.split_off(..count)?))
         })
@@ -219,15 +227,16 @@ pub fn plan(
         return Err(Error::Replaced { group, last });
     }
     // The nearest restorable points before and after the requested one, for the error message.
-    let (mut below, mut above) = (None::<Moment>, None);
-    // The end time of each object, corrected for writers whose clock was behind.
-    let mut ends = dates::ends(history);
+    let (mut nearest_before, mut nearest_after) = (None::<Moment>, None);
+    // The end time of each object, corrected for writers whose clock was behind. Each line takes its own times from the back.
+    let mut remaining_end_times = dates::end_times(history);
     for line in lines(history).rev() {
-        let ends = ends.split_off(ends.len() - line.len());
+        let end_times = remaining_end_times.split_off(remaining_end_times.len() - line.len());
         let (last, ranges) = (line[line.len() - 1].name, ranges(line));
         let Some(&Range { first, .. }) = ranges.first() else {
-            // A deletion in progress briefly leaves an older line without a base.
-            if above.or(below).is_some() {
+            // The line has no base. That is an error only for the newest line, because a deletion in progress briefly leaves an older
+            // line without a base. Each newer line has set one of the two nearest points.
+            if nearest_after.or(nearest_before).is_some() {
                 continue;
             }
             return Err(Error::NoBase {
@@ -239,60 +248,70 @@ pub fn plan(
             Point::Newest => Some((Moment::end_of(last), line.len())),
             Point::Revision(revision) if revision > last.revision => {
                 // The point is beyond this line, but an older line may reach it. The highest end is kept for the error message.
-                below = below
-                    .filter(|below| below.revision > last.revision)
+                nearest_before = nearest_before
+                    .filter(|known| known.revision > last.revision)
                     .or(Some(Moment::end_of(last)));
                 continue;
             }
             Point::Revision(revision) => {
                 // Use the first object that reaches this revision. A change of etcd's users does not raise the revision, so a
                 // later object with the same revision may contain later changes of users.
-                let earlier = line.partition_point(|object| object.name.revision < revision);
-                let end = Moment::end_of(line[earlier].name);
+                let earlier_count = line.partition_point(|object| object.name.revision < revision);
+                let end = Moment::end_of(line[earlier_count].name);
                 Some((
                     Moment { revision, ..end },
-                    earlier + usize::from(end.revision == revision),
+                    earlier_count + usize::from(end.revision == revision),
                 ))
             }
-            Point::At(time) => match revision_at(line, &ends, time, header)? {
+            Point::At(time) => match revision_at(line, &end_times, time, header)? {
                 TimeLookup::BeforeLine => None,
-                TimeLookup::Exact(moment, ended) if moment.revision >= first.revision => {
-                    Some((moment, ended))
+                TimeLookup::Exact {
+                    moment,
+                    ended_count,
+                } if moment.revision >= first.revision => Some((moment, ended_count)),
+                TimeLookup::Exact { moment, .. } => {
+                    return Err(unrestorable_error(line, point, moment.revision));
                 }
-                TimeLookup::Exact(moment, _) => {
-                    return Err(gap_error(line, point, moment.revision));
-                }
-                TimeLookup::Approximate(moment, ended) => {
-                    let plan = plan_from_chain(line, point, moment, ended)
-                        .ok_or_else(|| gap_error(line, point, moment.revision))?;
+                TimeLookup::Approximate {
+                    moment,
+                    ended_count,
+                } => {
+                    let plan = plan_from_chain(line, point, moment, ended_count)
+                        .ok_or_else(|| unrestorable_error(line, point, moment.revision))?;
                     return Ok(Plan {
                         is_approximate: true,
                         ..plan
                     });
                 }
                 TimeLookup::MissingRevision(revision) => {
-                    return Err(gap_error(line, point, revision));
+                    return Err(unrestorable_error(line, point, revision));
                 }
             },
         };
-        if let Some((moment, ended)) = found.filter(|(moment, _)| moment.revision >= first.revision)
+        if let Some((moment, ended_count)) =
+            found.filter(|(moment, _)| moment.revision >= first.revision)
         {
-            return plan_from_chain(line, point, moment, ended)
-                .ok_or_else(|| gap_error(line, point, moment.revision));
+            return plan_from_chain(line, point, moment, ended_count)
+                .ok_or_else(|| unrestorable_error(line, point, moment.revision));
         }
-        above = Some(first);
+        nearest_after = Some(first);
     }
-    Err(out_of_range_error(group, point, below, above))
+    Err(out_of_range_error(
+        group,
+        point,
+        nearest_before,
+        nearest_after,
+    ))
 }
 
-/// Returns the error for a point that no range contains. `below` and `above` are the nearest restorable points.
+/// Returns the error for a point that no range contains. `nearest_before` and `nearest_after` are the nearest restorable points.
 fn out_of_range_error(
     group: u32,
     point: Point,
-    below: Option<Moment>,
-    above: Option<Moment>,
+    nearest_before: Option<Moment>,
+    nearest_after: Option<Moment>,
 ) -> Error {
-    match (below, above) {
+    match (nearest_before, nearest_after) {
         (Some(before), Some(after)) => Error::Gap {
             point,
             before,
@@ -304,21 +323,22 @@ fn out_of_range_error(
     }
 }
 
-/// Returns the error for a revision that a line spans but cannot restore.
-fn gap_error(line: &[Listed], point: Point, revision: i64) -> Error {
+/// Returns the error for a revision that a line spans but cannot restore: a hole, a gap, or a revision before the first range.
+fn unrestorable_error(line: &[Listed], point: Point, revision: i64) -> Error {
     let (ranges, group) = (ranges(line), line[0].name.timeline.group);
-    let (below, above) =
+    let (ranges_before, ranges_after) =
         ranges.split_at(ranges.partition_point(|range| range.last.revision < revision));
-    match (below.last(), above.first()) {
+    match (ranges_before.last(), ranges_after.first()) {
+        // The line's objects go on beyond its last range, so a slice is lost.
         (Some(range), None) => Error::Hole {
             group,
             last: range.last,
         },
-        (below, above) => out_of_range_error(
+        (nearest_before, nearest_after) => out_of_range_error(
             group,
             point,
-            below.map(|range| range.last),
-            above.map(|range| range.first),
+            nearest_before.map(|range| range.last),
+            nearest_after.map(|range| range.first),
         ),
     }
 }
@@ -327,43 +347,44 @@ fn gap_error(line: &[Listed], point: Point, revision: i64) -> Error {
 enum TimeLookup {
     /// The time is before the start of the line.
     BeforeLine,
-    /// The revision at that time, and the number of the line's objects that had ended by then.
-    Exact(Moment, usize),
+    /// `moment` has the revision at that time, and `ended_count` is the number of the line's objects that had ended by then.
+    Exact { moment: Moment, ended_count: usize },
     /// Like `Exact`, but the marks of the next revisions are lost to an election, an outage or a wrong clock.
-    Approximate(Moment, usize),
+    Approximate { moment: Moment, ended_count: usize },
     /// The group may have had this revision at that time, but no object of the line contains it.
     MissingRevision(i64),
 }
 
-/// Finds the revision that the group had at `time`. `ends` has the end time of each object of the line.
+/// Finds the revision that the group had at `time`. `end_times` has the end time of each object of the line.
 fn revision_at(
     line: &[Listed],
-    ends: &[Time],
+    end_times: &[Time],
     time: Time,
     header: ReadHeader<'_>,
 ) -> Result<TimeLookup, Error> {
-    // `time` lies after the first `ended` objects, and before the end of `next`. The marks of `next` cover that interval.
-    let ended = ends
+    // `time` lies after the first `ended_count` objects, and before the end of `next`. The marks of `next` cover that interval.
+    let ended_count = end_times
         .iter()
         .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
-    let previous_end = line[..ended]
+    let previous_end = line[..ended_count]
         .last()
         .map(|object| Moment::end_of(object.name));
-    let next = line.get(ended);
-    // `is_thinned` means that some marks were dropped, so the group may have changed between two of the remaining ones.
+    let next = line.get(ended_count);
+    // `lacks_marks` means that some marks were dropped, so the group may have changed between two of the remaining ones.
     let Header {
         mut marks,
-        mut is_thinned,
+        is_thinned: mut lacks_marks,
         ..
     } = next.map(header).transpose()?.unwrap_or_default();
     if let Some(next) = next {
-        // The next object was written with a wrong clock, so its marks cannot be trusted.
-        if ends[ended] != next.name.time {
+        // A corrected end time means that the object was written with a wrong clock, so its marks cannot be trusted.
+        if end_times[ended_count] != next.name.time {
             marks.clear();
         }
         // Marks whose times are out of order are dropped too.
-        is_thinned |= dates::keep_ordered(&mut marks, line[..ended].last(), next.name.time);
+        lacks_marks |=
+            dates::remove_disordered_marks(&mut marks, line[..ended_count].last(), next.name.time);
     }
     let last_reached_mark = marks
         .iter()
@@ -376,21 +397,27 @@ fn revision_at(
             revision: mark.revision,
             time: Time(mark.millis),
         };
-        let is_last = next.is_some_and(|next| next.name.revision == mark.revision);
+        let has_final_revision = next.is_some_and(|next| next.name.revision == mark.revision);
         // If marks were dropped, the group may have changed between this mark and `time`. The mark is still exact if it has the
         // object's last revision, or lies within `PRECISION` of `time`.
-        if is_thinned && !is_last && time.minus(PRECISION) > moment.time {
-            return Ok(TimeLookup::Approximate(moment, ended));
+        if lacks_marks && !has_final_revision && time.minus(PRECISION) > moment.time {
+            return Ok(TimeLookup::Approximate {
+                moment,
+                ended_count,
+            });
         }
-        return Ok(TimeLookup::Exact(moment, ended));
+        return Ok(TimeLookup::Exact {
+            moment,
+            ended_count,
+        });
     }
     let Some(previous_end) = previous_end else {
         return Ok(TimeLookup::BeforeLine);
     };
     // No mark shows a newer revision at `time`. The result is then the previous object's end, in either of two cases:
-    // - `continues`: no revision is missing between that object and `next`.
+    // - `is_contiguous`: no revision is missing between that object and `next`.
     // - `was_idle`: a mark shows that the group still had that object's revision at `time`.
-    let continues = next.is_none_or(|Listed { name, .. }| {
+    let is_contiguous = next.is_none_or(|Listed { name, .. }| {
         name.from <= previous_end.revision + i64::from(name.is_base())
     });
     let was_idle = marks
@@ -399,22 +426,28 @@ fn revision_at(
     let has_changed = next.is_some_and(|next| next.name.revision > previous_end.revision);
     // The result is approximate if the group has changed at an unknown time after `previous_end`, because the marks for that period
     // are lost. A `time` within `PRECISION` of `previous_end` still counts as exact.
-    if continues
+    if is_contiguous
         && has_changed
         && !was_idle
-        && (last_reached_mark.is_none() || is_thinned)
+        && (last_reached_mark.is_none() || lacks_marks)
         && time.minus(PRECISION) > previous_end.time
     {
-        return Ok(TimeLookup::Approximate(previous_end, ended));
+        return Ok(TimeLookup::Approximate {
+            moment: previous_end,
+            ended_count,
+        });
     }
-    if continues || was_idle {
-        return Ok(TimeLookup::Exact(previous_end, ended));
+    if is_contiguous || was_idle {
+        return Ok(TimeLookup::Exact {
+            moment: previous_end,
+            ended_count,
+        });
     }
     // Revisions are missing after `previous_end`, and the group may have reached them by `time`. If `previous_end` is restorable and a
     // slice comes next, an object was lost between the two, which is a hole.
     match next.filter(|next| !next.name.is_base()) {
         Some(slice)
-            if ranges(&line[..ended])
+            if ranges(&line[..ended_count])
                 .last()
                 .is_some_and(|range| range.last.revision == previous_end.revision) =>
         {
@@ -430,12 +463,19 @@ fn revision_at(
 /// Selects the objects that restore `moment`: the newest base before that moment, and that base's slices.
 ///
 /// If that chain ends too early, the plan uses a later base that still contains the revision. Returns `None` if no base does.
-/// `ended` is the number of the line's objects that end at or before the point.
-fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) -> Option<Plan> {
-    let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended));
-    if let Some(base) = before.iter().rposition(|object| object.name.is_base()) {
-        let mut objects: Vec<Listed> = chain(&before[base..]).copied().collect();
-        let (ended, mut later) = (objects.len(), chain(&line[base..]).skip(objects.len()));
+/// `ended_count` is the number of the line's objects that end at or before the point.
+fn plan_from_chain(
+    line: &[Listed],
+    point: Point,
+    moment: Moment,
+    ended_count: usize,
+) -> Option<Plan> {
+    let (timeline, (before, after)) = (line[0].name.timeline, line.split_at(ended_count));
+    if let Some(base_at) = before.iter().rposition(|object| object.name.is_base()) {
+        // The plan starts with the part of the chain that ends at or before the point. Later slices are added until one reaches it.
+        let mut objects: Vec<Listed> = chain(&before[base_at..]).copied().collect();
+        let ended_in_chain = objects.len();
+        let mut later = chain(&line[base_at..]).skip(ended_in_chain);
         let ends_too_early =
             |objects: &[Listed]| objects[objects.len() - 1].name.revision < moment.revision;
         while ends_too_early(&objects)
@@ -450,7 +490,7 @@ fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) 
                 is_approximate: false,
                 point,
                 chain: objects,
-                ended,
+                ended_count: ended_in_chain,
             });
         }
     }
@@ -463,6 +503,6 @@ fn plan_from_chain(line: &[Listed], point: Point, moment: Moment, ended: usize) 
         is_approximate: false,
         point,
         chain: vec![*base],
-        ended: 0,
+        ended_count: 0,
     })
 }

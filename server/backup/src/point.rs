@@ -16,7 +16,7 @@ use crate::restore::Snapshot;
 use crate::tenants::Tenants;
 use crate::time::Time;
 
-/// The maximum number of unreadable or missing objects (losses) that one search works around.
+/// The maximum number of unreadable or missing objects (losses) that `fetch_with_fallbacks` works around.
 const MAX_LOSSES: usize = 4;
 
 /// The restore point that a command asks for.
@@ -66,8 +66,8 @@ impl Tenants {
         let highest = (history.iter().map(|object| object.name.revision))
             .chain(claims.map(|claim| claim.revision))
             .fold(0, i64::max);
-        // `capped` is an object's upload time, limited by the bucket's clock in case the writer's clock was ahead.
-        let last_upload = history.last().map_or(Time::now(), Listed::capped);
+        // `capped_time` is the writer's timestamp, or the bucket's if the writer's clock was ahead.
+        let last_upload = history.last().map_or(Time::now(), Listed::capped_time);
         let clock_warning = match wanted.point {
             Point::At(time) => self.clock_warning(&history, time),
             Point::Newest | Point::Revision(_) => None,
@@ -79,7 +79,8 @@ impl Tenants {
                 return Err(Error::NoTimeline);
             }
         }
-        let (mut plan, snapshot, mut warnings) = self.search(wanted, history, progress)?;
+        let (mut plan, snapshot, mut warnings) =
+            self.fetch_with_fallbacks(wanted, history, progress)?;
         plan.moment = snapshot.moment;
         warnings.extend(completeness_warning.into_iter().chain(clock_warning));
         if plan.is_approximate {
@@ -114,12 +115,13 @@ impl Tenants {
 
     /// Returns a warning if the history may end before the requested point.
     fn completeness_warning(&self, group: u32, history: &[Listed], point: Point) -> Option<String> {
-        let (heartbeats, end) = (&self.heartbeats, history.last()?.capped());
+        let (heartbeats, last_upload) = (&self.heartbeats, history.last()?.capped_time());
         // The time up to which the backup has all changes, or `None` if the group's newest objects are missing.
         let complete = heartbeats.complete_until(group, history);
+        // A request for the newest point asks for all writes up to the cluster's last heartbeat.
         let requested_time = match point {
             Point::Newest => heartbeats.last()?,
-            Point::At(time) if time > end => time,
+            Point::At(time) if time > last_upload => time,
             Point::At(_) | Point::Revision(_) => return None,
         };
         let Some(complete) = complete else {
@@ -134,23 +136,23 @@ impl Tenants {
         })
     }
 
-    /// Plans and downloads the point. If an object is missing or unreadable (a loss), the search tries an earlier base, or an older
+    /// Plans and downloads the point. If an object is missing or unreadable (a loss), this method tries an earlier base, or an older
     /// point if the caller accepts one. Returns the plan, the downloaded state, and a warning for each loss.
-    fn search(
+    fn fetch_with_fallbacks(
         &self,
         wanted: &Wanted,
         mut history: Vec<Listed>,
         progress: &AtomicU64,
     ) -> Result<(Plan, Snapshot, Vec<String>), Error> {
         let (archive, group) = (&self.archive, wanted.groups[wanted.groups.len() - 1]);
-        let (mut losses, mut first_planned_end, mut is_older) = (Vec::new(), None, false);
+        // `first_point` is the timeline and the revision of the first plan. `is_older` is set once a retry gives up that point.
+        let (mut losses, mut first_point, mut is_older) = (Vec::new(), None, false);
         while losses.len() <= MAX_LOSSES {
             let read = archive
                 .plan(group, &history, wanted.point)
                 .and_then(|plan| {
-                    let end = (plan.timeline, plan.moment.revision);
-                    // A retry whose plan has another end than the first plan no longer reaches the requested point.
-                    is_older |= *first_planned_end.get_or_insert(end) != end;
+                    let planned_point = (plan.timeline, plan.moment.revision);
+                    is_older |= *first_point.get_or_insert(planned_point) != planned_point;
                     Ok((archive.fetch(&plan, progress)?, plan))
                 });
             let error = match read {
@@ -171,27 +173,30 @@ impl Tenants {
                 Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
                 other => other.object() == Some(&archive.path(object.name)),
             };
-            let (at, count) = (history.iter().position(is_cause_of_error), history.len());
-            match (at, error.is_unreadable()) {
+            let cause_at = history.iter().position(is_cause_of_error);
+            let count_before = history.len();
+            match (cause_at, error.is_unreadable()) {
                 // Try again without the unreadable base.
                 (Some(at), true) if history[at].name.is_base() => {
                     history.remove(at);
                     // Without a first plan to compare with, the result must be assumed to be older.
-                    is_older |= first_planned_end.is_none();
+                    is_older |= first_point.is_none();
                 }
-                // Try again with the history that precedes the loss. The object before a hole is intact, so it is kept.
+                // Try again with the history that precedes the loss. An unreadable object is removed. The object before a hole is
+                // intact, so it is kept.
                 (Some(at), is_unreadable) if wanted.accepts_older => {
                     history.truncate(at + usize::from(!is_unreadable));
                     is_older = true;
                 }
-                // There is no fallback. The history stays unchanged, which ends the search.
+                // There is no fallback. The history stays unchanged, which ends the loop.
                 _ => {}
             }
             losses.push(error);
-            if history.len() == count {
+            if history.len() == count_before {
                 break;
             }
         }
+        // No fallback has succeeded, so the first error is reported.
         Err(losses.swap_remove(0))
     }
 

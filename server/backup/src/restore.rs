@@ -26,17 +26,20 @@ const OBJECTS_AHEAD: usize = 16;
 pub struct Snapshot {
     joined: Joined,
     pub moment: Moment,
-    /// Set if users or roles changed within the object that contains the restore point, so that it is unknown which came first.
-    /// Holds that object's time.
+    /// The time of the object that contains the restore point, if that object has changed etcd's users or roles. It is then unknown
+    /// whether that change came before or after the point.
     pub users_changed_by: Option<Time>,
 }
 
 impl Snapshot {
     /// Writes the state as an etcd snapshot file, followed by its hash.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let mut hashing = Hashing(out, Sha256::new());
+        let mut hashing = Hashing {
+            out,
+            hash: Sha256::new(),
+        };
         self.joined.write_to(&mut hashing)?;
-        let Hashing(out, hash) = hashing;
+        let Hashing { out, hash } = hashing;
         out.write_all(&hash.finalize())?;
         out.flush()
     }
@@ -111,7 +114,8 @@ impl Archive {
         verdict: &mut Verdict,
         progress: &AtomicU64,
     ) -> Result<(Moment, Option<Time>), Error> {
-        let (mut users_since, mut users_changed_by) = (0, None);
+        // `users_since` is the time of the object from which the restored users come.
+        let (mut users_since, mut users_changed_by) = (Time::default(), None);
         let (mut moment, mut ahead) = (plan.moment, VecDeque::new());
         let mut downloads = plan.chain.iter().map(|object| self.download(object));
         for (at, object) in plan.chain.iter().enumerate() {
@@ -119,12 +123,16 @@ impl Archive {
             let download = ahead.pop_front().expect("each object has a download");
             self.read(download, |opened| {
                 verdict.record(Ok(opened.key_id));
-                // A mark records the time at which the group reached a revision.
+                // A mark records when the group reached a revision. The earliest mark at or beyond the restored revision gives its time.
                 let (marks, digest) = (opened.header.marks.iter(), opened.header.digest);
                 for mark in marks.filter(|mark| mark.revision >= plan.moment.revision) {
                     moment.time = moment.time.min(Time(mark.millis));
                 }
-                let end = join.add(&mut Counting(opened, progress), digest, plan.ending(at))?;
+                let mut body = Counting {
+                    reader: opened,
+                    progress,
+                };
+                let end = join.add(&mut body, digest, plan.ending(at))?;
                 if end != object.name.end() {
                     return Err(invalid("its content does not end where its name says"));
                 }
@@ -135,11 +143,11 @@ impl Archive {
             })?;
             match join.users() {
                 Users::Unchanged => {}
-                Users::Changed => users_since = object.name.time.0,
+                Users::Changed => users_since = object.name.time,
                 Users::Uncertain => users_changed_by = Some(object.name.time),
             }
         }
-        moment.time.0 = moment.time.0.max(users_since);
+        moment.time = moment.time.max(users_since);
         Ok((moment, users_changed_by))
     }
 
@@ -159,9 +167,10 @@ impl Archive {
             if verdict.errors.is_empty() {
                 return Ok(verdict);
             }
-            // The errors may come from the listing itself: it is not atomic, so it can miss one upload and show the next one. The
-            // errors are final if a new listing only has further objects at its end. From the second attempt on, they are also final
-            // if the oldest object is unchanged, which shows that retention has not deleted it.
+            // The errors may come from the listing itself, because it is not atomic: it can miss one upload and show the next one, or
+            // show objects that retention then deletes. The errors are final in either of two cases:
+            // - A new listing only has further objects at its end.
+            // - The check was already repeated, and retention has not deleted the oldest object since the last listing.
             let new_listing = self.pieces(group)?;
             if new_listing.starts_with(&objects)
                 || (is_repeated && new_listing.first() == objects.first())
@@ -208,13 +217,16 @@ impl Archive {
             let keep = heartbeats.keep();
             let anchor =
                 keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
-            let kept = lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
-            // `parts` sets `part.0` on slices that continue no base. A line that begins with such slices has lost its oldest base.
-            for (_, part) in kept.filter_map(|line| parts(line).next().filter(|part| part.0)) {
+            let kept_lines =
+                lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
+            // A detached part consists of slices that continue no base. A line that begins with such a part has lost its oldest base.
+            let first_parts = kept_lines.filter_map(|line| parts(line).next());
+            for (_, part) in first_parts.filter(|(is_detached, _)| *is_detached) {
                 let lost = Moment::end_of(part[part.len() - 1].name);
                 verdict.errors.push(Error::NoOldBase { group, lost });
             }
         }
+        // Several checks can report the same error, so duplicates are removed.
         let mut seen = BTreeSet::new();
         verdict.errors.retain(|it| seen.insert(it.to_string()));
         verdict
@@ -246,8 +258,10 @@ impl Archive {
         }
     }
 
-    /// Fails if a slice is missing between a run and the next base. A gap is expected if the group compacted those revisions before
-    /// they were uploaded. The base then lacks the flag `follows_slices`.
+    /// Fails if a slice is lost between a run and the next base.
+    ///
+    /// Missing revisions are no loss if the group compacted them before their upload. The base's header tells the two cases apart:
+    /// `follows_slices` is set only if the slices reached the base's revision when the base was written.
     fn verify_no_hole_before_base(&self, run: &[Listed], base: &Listed) -> Result<(), Error> {
         let last = chain_end(run);
         if last.revision < base.name.revision && self.header(base)?.follows_slices {
@@ -261,27 +275,33 @@ impl Archive {
 }
 
 /// A reader that adds the number of bytes read to a counter.
-struct Counting<'a, R>(R, &'a AtomicU64);
+struct Counting<'a, R> {
+    reader: R,
+    progress: &'a AtomicU64,
+}
 
 impl<R: Read> Read for Counting<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.0.read(buffer)?;
-        self.1.fetch_add(count as u64, Ordering::Relaxed);
+        let count = self.reader.read(buffer)?;
+        self.progress.fetch_add(count as u64, Ordering::Relaxed);
         Ok(count)
     }
 }
 
 /// A writer that hashes the bytes that pass through it.
-struct Hashing<'a>(&'a mut dyn Write, Sha256);
+struct Hashing<'a> {
+    out: &'a mut dyn Write,
+    hash: Sha256,
+}
 
 impl Write for Hashing<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = self.0.write(bytes)?;
-        self.1.update(&bytes[..count]);
+        let count = self.out.write(bytes)?;
+        self.hash.update(&bytes[..count]);
         Ok(count)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.out.flush()
     }
 }

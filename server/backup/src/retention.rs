@@ -36,7 +36,7 @@ impl Keep {
         (self.0 / 4).min(24 * HOUR)
     }
 
-    /// Whether an object is older than every kept point. `written` is its time by the writer's clock, and `stored` by the bucket's.
+    /// Whether an object is older than every kept point by both clocks. `written` is the writer's timestamp, and `stored` the bucket's.
     ///
     /// The test adds a margin. Without it, a running restore could fail:
     /// 1. The restore starts to read the objects of the oldest kept point.
@@ -51,25 +51,32 @@ impl Keep {
         self.0.min(HOUR)
     }
 
-    /// Returns the leading objects that are expired by at least one clock. The search stops at the first recent object, because an
-    /// old timestamp after it must come from a wrong clock.
-    fn leading_expired<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
-        let is_old = |it: &&Listed<N>| {
-            let earlier = it.name.stamp().min(it.stored);
+    /// Returns the objects before the first one that is recent by both clocks. Only these are candidates for the anchor, because an old
+    /// timestamp after a recent object must come from a wrong clock.
+    fn anchor_candidates<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
+        let is_old_by_either_clock = |it: &&Listed<N>| {
+            let earlier = it.name.writer_time().min(it.stored);
             self.is_expired(earlier, earlier, now)
         };
-        &objects[..objects.iter().take_while(is_old).count()]
+        &objects[..objects.iter().take_while(is_old_by_either_clock).count()]
     }
 
     /// Returns the index of the anchor: the newest base that precedes all kept points.
     ///
-    /// `own` is the timeline that the calling leader writes. Later timelines are ignored, so that a former leader deletes nothing in
-    /// them.
-    pub(crate) fn anchor(self, objects: &[Listed], own: Timeline, now: Time) -> Option<usize> {
-        self.leading_expired(objects, now)
+    /// `own_timeline` is the timeline that the calling leader writes. Later timelines are ignored, so that a former leader deletes
+    /// nothing in them.
+    pub(crate) fn anchor(
+        self,
+        objects: &[Listed],
+        own_timeline: Timeline,
+        now: Time,
+    ) -> Option<usize> {
+        self.anchor_candidates(objects, now)
             .iter()
             .rposition(|Listed { name, stored, .. }| {
-                name.is_base() && name.timeline <= own && self.is_expired(name.time, *stored, now)
+                name.is_base()
+                    && name.timeline <= own_timeline
+                    && self.is_expired(name.time, *stored, now)
             })
     }
 }
@@ -86,10 +93,11 @@ impl Archive {
         Ok(self.bucket.now())
     }
 
-    /// Deletes a group's objects before its anchor, after checking that the anchor is readable. `own` is the caller's timeline.
-    pub fn thin_group(&self, own: Timeline, keep: Keep) -> Result<(), Error> {
-        let objects = self.list(&group_folder(own.group), None)?;
-        let Some(anchor @ 1..) = keep.anchor(&objects, own, self.now(keep)?) else {
+    /// Deletes a group's objects before its anchor, after checking that the anchor is readable. The caller writes `own_timeline`.
+    pub fn thin_group(&self, own_timeline: Timeline, keep: Keep) -> Result<(), Error> {
+        let objects = self.list(&group_folder(own_timeline.group), None)?;
+        // An anchor at index 0 has no objects before it.
+        let Some(anchor @ 1..) = keep.anchor(&objects, own_timeline, self.now(keep)?) else {
             return Ok(());
         };
         self.read_through(&objects[anchor])?;
@@ -111,23 +119,23 @@ impl Archive {
         let now = self.now(keep)?;
         let is_expired = |it: &Listed<RecordsName>| keep.is_expired(it.name.time, it.stored, now);
         let Some(last_expired) = keep
-            .leading_expired(&objects, now)
+            .anchor_candidates(&objects, now)
             .iter()
             .rposition(is_expired)
         else {
             return Ok(());
         };
         // The anchor is the newest expired copy that is readable.
-        let ((anchor, records), stored_groups) = (
+        let ((anchor, anchor_records), stored_groups) = (
             self.last_records(&objects[..=last_expired])?,
             self.groups()?,
         );
-        // `newest` is the last readable copy in the current timeline of the records.
-        let current = objects[objects.len() - 1].name.timeline();
-        let first = objects.partition_point(|it| it.name.timeline() < current);
-        let (_, newest) = self.last_records(&objects[first..])?;
+        // `newest_records` is the last readable copy in the current timeline of the records.
+        let current_timeline = objects[objects.len() - 1].name.timeline();
+        let timeline_start = objects.partition_point(|it| it.name.timeline() < current_timeline);
+        let (_, newest_records) = self.last_records(&objects[timeline_start..])?;
         let is_purged = |group: &&GroupRecord| group.state() == State::Purged;
-        let purged = |groups: &[GroupRecord]| -> BTreeSet<u32> {
+        let purged_ids = |groups: &[GroupRecord]| -> BTreeSet<u32> {
             groups
                 .iter()
                 .filter(is_purged)
@@ -135,15 +143,17 @@ impl Archive {
                 .collect()
         };
         // A group must be purged in the newest records too, because a rollback may have brought it back.
-        let mut to_erase = &purged(&records.groups) & &purged(&newest.groups);
-        let mut positions_to_keep = BTreeSet::new();
-        // A group that a rollback has dropped is described only by an old copy of the records. The group is erased if that copy shows
-        // it as purged, and is no newer than the anchor. Otherwise that copy is kept while the group has objects.
-        for Dropped { group, copy } in self.dropped_groups(&objects, &newest)? {
+        let mut to_erase =
+            &purged_ids(&anchor_records.groups) & &purged_ids(&newest_records.groups);
+        let mut versions_to_keep = BTreeSet::new();
+        // A rollback of the directory's disks loses ("drops") the records of newer groups, so only an old `copy` describes such a group.
+        // The group is erased if that copy shows it as purged, and is no newer than the anchor. Otherwise that version of the records is
+        // kept while the group has objects.
+        for Dropped { group, copy } in self.dropped_groups(&objects, &newest_records)? {
             if is_purged(&&group) && copy <= objects[anchor].name {
                 to_erase.insert(group.group_id);
             } else if stored_groups.binary_search(&group.group_id).is_ok() {
-                positions_to_keep.insert(copy.position);
+                versions_to_keep.insert(copy.position);
             }
         }
         for group in stored_groups.into_iter().filter(|it| to_erase.contains(it)) {
@@ -153,7 +163,7 @@ impl Archive {
         self.bucket.delete(
             objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
                 .iter()
-                .filter(|object| !positions_to_keep.contains(&object.name.position))
+                .filter(|object| !versions_to_keep.contains(&object.name.position))
                 .map(|object| self.path(object.name)),
         )
     }

@@ -17,7 +17,7 @@ use crate::Error;
 use crate::archive::Archive;
 use crate::name::{Listed, RecordsName};
 
-/// Whether the records `current` can be a later version of the `stored` ones in the bucket. A rollback makes this false.
+/// Whether the records `current` can be a later version of the `stored` ones in the bucket. After a rollback, they cannot.
 ///
 /// The check relies on three rules: no record is ever removed, no purge (final deletion of a group) is undone, and each change
 /// gives a record the directory's next revision. It does not compare whole records, because a node of an earlier release drops the
@@ -26,13 +26,17 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
     // A position is `(generation, revision)`. The generation rises when the directory is recovered after a loss of its quorum.
     let [current_position, stored_position] =
         [current, stored].map(|it| position(&it.cluster.unwrap_or_default()));
+    let (current_generation, _) = current_position;
+    let (stored_generation, stored_revision) = stored_position;
+    // The stored groups that have not been found in `current` yet.
     let mut unmatched_groups: BTreeMap<_, _> =
         stored.groups.iter().map(|it| (it.group_id, it)).collect();
-    // Whether `new` can follow from the stored record of its group. A new group must count as changed since the stored position. A
-    // changed group must not undo a purge. An unchanged group must match its stored record.
+    // The closure checks whether `new` can follow from the stored record of its group:
+    // - A group without a stored record must have been created since the stored position.
+    // - A changed group must not undo a purge.
+    // - An unchanged group must match its stored record.
     let is_valid_successor = |new: &GroupRecord| {
-        let has_changed =
-            current_position.0 > stored_position.0 || new.revision > stored_position.1;
+        let has_changed = current_generation > stored_generation || new.revision > stored_revision;
         match unmatched_groups.remove(&new.group_id) {
             None => has_changed,
             Some(old) if has_changed => {
@@ -49,7 +53,7 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         && unmatched_groups.is_empty()
 }
 
-/// Whether the `stored` records show that a later recovery of the directory has retired this node, which means declared it lost.
+/// Whether a later recovery of the directory has declared this node lost ("retired" it), according to the `stored` records.
 ///
 /// Such a node must not begin a timeline, because its outdated records would hide those of the recovered cluster.
 pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
@@ -76,7 +80,7 @@ pub(crate) struct Dropped {
 }
 
 impl Archive {
-    /// Returns the last readable copy of each timeline before the newest one, the latest first.
+    /// Returns the last readable copy of each former timeline, the latest first. All timelines but the newest one are former ones.
     fn former_records(
         &self,
         copies: &[Listed<RecordsName>],
@@ -99,12 +103,12 @@ impl Archive {
         copies: &[Listed<RecordsName>],
         newest: &Records,
     ) -> Result<Vec<Dropped>, Error> {
-        let mut known: BTreeSet<u32> = newest.groups.iter().map(|it| it.group_id).collect();
+        let mut seen_ids: BTreeSet<u32> = newest.groups.iter().map(|it| it.group_id).collect();
         let mut dropped = Vec::new();
         for (copy, records) in self.former_records(copies)? {
             let groups = records.groups.into_iter();
             let groups =
-                groups.filter(|it| !is_directory(it.group_id) && known.insert(it.group_id));
+                groups.filter(|it| !is_directory(it.group_id) && seen_ids.insert(it.group_id));
             dropped.extend(groups.map(|group| Dropped { group, copy }));
         }
         Ok(dropped)
@@ -121,10 +125,10 @@ impl Archive {
     ) -> Result<u32, Error> {
         let former = self.former_records(copies)?;
         let records = former.iter().map(|(_, records)| records).chain(newest);
-        let recorded = records.map(|it| it.cluster.unwrap_or_default().next_group_id);
-        let stored = self.groups()?.into_iter().map(|id| id.saturating_add(1));
-        Ok(recorded
-            .chain(stored)
+        let above_records = records.map(|it| it.cluster.unwrap_or_default().next_group_id);
+        let above_folders = self.groups()?.into_iter().map(|id| id.saturating_add(1));
+        Ok(above_records
+            .chain(above_folders)
             .filter(|id| !is_directory(*id))
             .fold(0, u32::max))
     }

@@ -21,7 +21,7 @@ use crate::time::Time;
 pub(crate) const MAX_SLICES: u64 = 10_000;
 /// The fixed cost of requesting one slice. The request takes about as long as reading this many bytes of a base.
 const SLICE_REQUEST_BYTES: u64 = 16 << 10;
-/// The total size of the slices makes a new base due only if it exceeds both this value and the size of the base.
+/// A new base is due once the total size of the slices exceeds both this value and the size of the base.
 pub(crate) const MIN_SLICE_BYTES: u64 = 64 << 20;
 
 /// The end of the unbroken chain that starts at a timeline's newest base.
@@ -38,12 +38,14 @@ pub struct Position {
     /// Whether the digest (the checksum of the group's state) in the last object predates a compaction. One more slice then
     /// records the current digest, so that the next leader can verify the chain without reading all of it.
     pub(crate) needs_digest: bool,
-    /// The size of the chain's base. The next two fields have the number and the total size of the slices after it.
+    /// The size of the chain's base.
     base_bytes: u64,
+    /// The number of slices after the base.
     slices: u64,
+    /// The total size of the slices after the base.
     slice_bytes: u64,
     /// The time of the first slice after the base.
-    first_slice: Option<Time>,
+    first_slice_time: Option<Time>,
 }
 
 impl Position {
@@ -56,7 +58,7 @@ impl Position {
         } else {
             self.slices += 1;
             self.slice_bytes = self.slice_bytes.saturating_add(bytes);
-            self.first_slice.get_or_insert(piece.time);
+            self.first_slice_time.get_or_insert(piece.time);
         }
     }
 
@@ -66,7 +68,7 @@ impl Position {
             self.base_bytes,
             self.slices,
             self.slice_bytes,
-            self.first_slice,
+            self.first_slice_time,
         ) = (bytes, 0, 0, None);
     }
 
@@ -77,12 +79,16 @@ impl Position {
     /// - Reading the slices costs as much as reading the base, and the first slice is older than `Keep::period`.
     /// - The first slice is older than the retention time `keep`. Old objects can be deleted only when a newer base replaces them.
     pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
-        let is_older = |age| self.first_slice.is_some_and(|time| time <= now.minus(age));
-        let cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
+        let is_first_slice_older_than = |age| {
+            self.first_slice_time
+                .is_some_and(|time| time <= now.minus(age))
+        };
+        let slice_read_cost = (self.slice_bytes).saturating_add(self.slices * SLICE_REQUEST_BYTES);
         self.slices >= MAX_SLICES
             || self.slice_bytes > self.base_bytes.max(MIN_SLICE_BYTES)
-            || (cost >= self.base_bytes && is_older(Keep(keep).period()))
-            || is_older(keep)
+            || (slice_read_cost >= self.base_bytes
+                && is_first_slice_older_than(Keep(keep).period()))
+            || is_first_slice_older_than(keep)
     }
 
     /// Returns the group's entry for the heartbeat object, which a node uploads periodically. The entry states that the backup
@@ -118,7 +124,7 @@ pub struct Shipment {
 impl Shipment {
     /// Returns the position that the backup has once this shipment is uploaded as a base.
     pub fn base_position(&self) -> Position {
-        let (piece, header) = self.describe(Kind::Base, self.cut.compacted());
+        let (piece, header) = self.name_and_header(Kind::Base, self.cut.compacted());
         let mut position = Position {
             settings_sum: header.settings_sum,
             ..Position::default()
@@ -128,7 +134,7 @@ impl Shipment {
     }
 
     /// Returns the object's name and header. `from` is the revision that a slice follows, or at which a base is compacted.
-    fn describe(&self, kind: Kind, from: i64) -> (Piece, Header) {
+    fn name_and_header(&self, kind: Kind, from: i64) -> (Piece, Header) {
         let (revision, index) = self.cut.end();
         let header = Header {
             digest: self.cut.digest,
@@ -153,14 +159,15 @@ impl Shipment {
 }
 
 impl Archive {
-    /// Uploads the slice that follows `position`, and advances the position. Uploads nothing if the group has not changed.
+    /// Uploads the slice that follows `position`, and advances the position. Uploads nothing if the group has not changed, unless the
+    /// position needs a current digest.
     pub fn put_slice(&self, position: &mut Position, shipment: &Shipment) -> Result<(), Error> {
         assert_eq!(
             shipment.cut.after(),
             Some(position.revision),
             "a slice continues its chain"
         );
-        let (piece, header) = shipment.describe(Kind::Slice, position.revision);
+        let (piece, header) = shipment.name_and_header(Kind::Slice, position.revision);
         let renews_digest = position.needs_digest && piece.index > position.index;
         if (piece.revision, header.settings_sum) == (position.revision, position.settings_sum)
             && !renews_digest
@@ -184,25 +191,30 @@ impl Archive {
         Ok(())
     }
 
-    /// Undoes an upload that finished after the backup of a permanently deleted group was erased, by erasing the group's folder again.
-    /// Erases nothing if the folder has an object that is older than the shipment, because the backup was then not erased.
+    /// Erases the folder of a permanently deleted group again, if this shipment has arrived after the folder's erasure:
+    /// 1. The upload of the shipment starts.
+    /// 2. The group is permanently deleted, and its folder is erased.
+    /// 3. The upload finishes, and leaves an object in the folder.
+    ///
+    /// An object that is older than the shipment shows that the folder was not erased. The call then erases nothing.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
-        // Positions are compared as well as times. If this node's clock is behind, all objects look newer by their times.
-        let end = (shipment.timeline, shipment.cut.end());
-        let is_new = |Listed { name, .. }: &Listed| {
+        // A later object must have a later end as well as a later time. If this node's clock is behind, all objects have later times.
+        let shipment_end = (shipment.timeline, shipment.cut.end());
+        let is_shipment_or_later = |Listed { name, .. }: &Listed| {
             name.time == shipment.time
-                || (name.time > shipment.time && (name.timeline, name.end()) > end)
+                || (name.time > shipment.time && (name.timeline, name.end()) > shipment_end)
         };
-        if objects.iter().all(is_new) {
+        if objects.iter().all(is_shipment_or_later) {
             self.erase(shipment.timeline.group)?;
         }
         Ok(())
     }
 
-    /// Uploads the shipment as a base. If the same cut also has a slice, that slice must already be in the bucket.
+    /// Uploads the shipment as a base. If the shipment also continues a chain, `put_slice` must have uploaded it first, because the
+    /// base's header then states that the slices reach this base (`follows_slices`).
     pub fn put_base(&self, shipment: &Shipment) -> Result<(), Error> {
-        let (piece, header) = shipment.describe(Kind::Base, shipment.cut.compacted());
+        let (piece, header) = shipment.name_and_header(Kind::Base, shipment.cut.compacted());
         let body = |out: &mut dyn std::io::Write| shipment.cut.write_base(out);
         self.put(piece, &header, shipment.bytes, &body).map(drop)
     }

@@ -7,6 +7,7 @@
 //! replaced, and the list of those groups is its *lineage*. A deleted group is later *purged*: the nodes erase its data.
 //!
 //! A rollback of the directory's disks *drops* the records of the groups that were created since. Older copies still have them.
+//! A dropped group is *undone* if it had replaced an earlier group of its tenant, because the rollback has undone that replacement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -25,7 +26,7 @@ use crate::name::{Listed, RecordsName};
 use crate::rollback::{Dropped, timelines};
 use crate::time::Time;
 
-/// Whether a group is live (not deleted) and takes part in the backup.
+/// Whether a group serves its tenant: it is not deleted, is no longer being created or imported, and is not the directory.
 pub fn is_served(group: &GroupRecord) -> bool {
     is_live(group) && is_backed_up(group)
 }
@@ -38,15 +39,14 @@ pub struct Tenants {
     /// All copies of the records, in order.
     pub copies: Vec<Listed<RecordsName>>,
     /// The number of `copies` up to and including the newest readable one.
-    readable: usize,
+    usable_copy_count: usize,
     /// The directory's next group id according to that copy, raised above the ids of the dropped groups.
     pub next_group_id: u32,
     /// The groups in that copy by directory id and tenant id, each list sorted by group id.
     by_tenant: BTreeMap<(u64, u32), Vec<GroupRecord>>,
     /// The groups that a rollback of the directory has dropped. They count as deleted.
     dropped: BTreeSet<u32>,
-    /// The dropped groups that had replaced a tenant's earlier group. The rollback has undone that replacement, so each forms a
-    /// lineage of its own.
+    /// The undone groups. They are not in `by_tenant`, and each forms a lineage of its own.
     undone: Vec<GroupRecord>,
 }
 
@@ -74,6 +74,7 @@ impl Tenants {
             .filter(|group| !is_directory(group.group_id))
         {
             let lineage = by_tenant.entry(tenant_of(&group, directory)).or_default();
+            // A dropped group is undone if an earlier group of its tenant has survived the rollback.
             if is_dropped(&group) && !lineage.iter().all(is_dropped) {
                 undone.push(group);
             } else {
@@ -84,7 +85,7 @@ impl Tenants {
             archive,
             heartbeats,
             copies,
-            readable: at + 1,
+            usable_copy_count: at + 1,
             next_group_id,
             by_tenant,
             dropped,
@@ -98,7 +99,7 @@ impl Tenants {
             heartbeats: archive.heartbeats()?,
             archive,
             copies: Vec::new(),
-            readable: 0,
+            usable_copy_count: 0,
             next_group_id: 0,
             by_tenant: BTreeMap::new(),
             dropped: BTreeSet::new(),
@@ -109,17 +110,20 @@ impl Tenants {
     /// Returns the time up to which the readable records have all changes. Fails if newer records were uploaded and are lost.
     pub fn complete_until(&self) -> Result<Time, Error> {
         let directory = self.archive.directory;
-        let read = self.copies[..self.readable].last();
-        let read = read.ok_or(Error::NoRecords { directory })?;
-        // `capped` is the time of the upload, corrected if the writer's clock was ahead of the bucket's.
-        let (position, time) = (read.name.position, read.capped());
-        // A claim is the part of a heartbeat that says where one group's backup ends.
+        let newest_readable = self.copies[..self.usable_copy_count].last();
+        let newest_readable = newest_readable.ok_or(Error::NoRecords { directory })?;
+        // `capped_time` is the writer's timestamp, or the bucket's if the writer's clock was ahead.
+        let time = newest_readable.capped_time();
+        let ((generation, revision), _term) = newest_readable.name.position;
+        let (last_listed_version, _term) = self.copies[self.copies.len() - 1].name.position;
+        // A claim is the part of a heartbeat that says where one group's backup ends. For the directory, that end is
+        // `(generation, 0, revision)`.
         let claims = self.heartbeats.claims.values();
         let claims = claims.filter(|claim| is_directory(claim.group));
         let claim = claims.max_by_key(|claim| claim.end()).copied();
-        let (claim, (generation, revision)) = (claim.unwrap_or_default(), position.0);
-        // Newer records existed if a later copy is unreadable, or if a heartbeat reports a later position.
-        if self.copies[self.copies.len() - 1].name.position.0 > position.0
+        let claim = claim.unwrap_or_default();
+        // Newer records existed if a later version is listed but unreadable, or if a heartbeat reports a later version.
+        if last_listed_version > (generation, revision)
             || claim.end() > (generation.into(), 0, revision)
         {
             return Err(Error::OldRecords { time });
@@ -137,10 +141,14 @@ impl Tenants {
     pub fn others(&self) -> Result<Vec<Self>, Error> {
         let (own, mut found) = (&self.archive, Vec::new());
         for directory in own.bucket.directories()? {
+            if directory == own.directory {
+                continue;
+            }
             let bucket = own.bucket.clone();
-            match (directory != own.directory).then(|| Self::read(Archive { bucket, directory })) {
-                Some(Err(error)) if error.lacks_records() => {}
-                other => found.extend(other.transpose()?),
+            match Self::read(Archive { bucket, directory }) {
+                Ok(other) => found.push(other),
+                Err(error) if error.lacks_records() => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(found)
@@ -151,14 +159,17 @@ impl Tenants {
     /// If `other` does not appear to have stopped, this cluster must have begun after that heartbeat. The stricter rule excludes a
     /// cluster that was restored as a test while `other` kept running.
     pub fn has_outlived(&self, other: &Self) -> bool {
-        let last = other.heartbeats.last().unwrap_or_default();
-        let has_stopped = other.heartbeats.is_overdue(last, self.archive.bucket.now());
+        let last_heartbeat = other.heartbeats.last().unwrap_or_default();
+        let has_stopped = other
+            .heartbeats
+            .is_overdue(last_heartbeat, self.archive.bucket.now());
+        // The last copy of the records dates this cluster's latest activity, and the first copy its beginning.
         let copy = if has_stopped {
             self.copies.last()
         } else {
             self.copies.first()
         };
-        copy.is_some_and(|copy| copy.capped() > last)
+        copy.is_some_and(|copy| copy.capped_time() > last_heartbeat)
     }
 
     /// Whether a rollback has dropped a group from the directory.
@@ -166,7 +177,7 @@ impl Tenants {
         self.dropped.contains(&group.group_id)
     }
 
-    /// Whether no node has the group any longer.
+    /// Whether no node has the group any longer, because it is purged or dropped.
     pub fn is_gone(&self, group: &GroupRecord) -> bool {
         group.state() == State::Purged || self.is_dropped(group)
     }
@@ -244,31 +255,36 @@ impl Tenants {
         let next_is_same_version =
             next_copy.is_some_and(|it| it.name.position == self.copies[at].name.position);
         let copies = &self.copies[..=at + usize::from(next_is_same_version)];
-        Ok(self.archive.last_records(copies)?.1.groups)
+        let (_, records) = self.archive.last_records(copies)?;
+        Ok(records.groups)
     }
 
     /// Returns the groups that were live at `time`. If `time` is `None`, the newest copy of the records is used. Returns `None` if all
     /// copies are later than `time`.
     ///
-    /// An outage can delay the upload of the records. A tenant that first appears in the next copy is therefore included if its
-    /// backup had begun by `time`.
+    /// An outage can delay the upload of the records. A tenant that first appears in the next version is therefore included if
+    /// its backup had begun by `time`.
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
-        let copies = &self.copies[..self.readable];
+        let copies = &self.copies[..self.usable_copy_count];
         let is_earlier = |end: &Time| time.is_none_or(|it| *end <= it);
-        // `dates::ends` returns the time of each copy, corrected for wrong clocks.
-        let Some(at) = dates::ends(copies).iter().rposition(is_earlier) else {
+        // `dates::end_times` returns the time of each copy, corrected for wrong clocks.
+        let Some(at) = dates::end_times(copies).iter().rposition(is_earlier) else {
             return Ok(None);
         };
         let mut groups = self.groups_in(at)?;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
-        // `known` has the tenants in this copy, except for a tenant whose only group is still being created or imported.
+        // `known_tenants` has the tenants in this copy, except for a tenant whose only group is still being created or imported.
         let is_known = |group: &&GroupRecord| is_backed_up(group) || !is_live(group);
-        let known: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
+        let known_tenants: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
         groups.retain(is_served);
-        let is_later = |later: &usize| copies[*later].name.position > copies[at].name.position;
-        if let Some((time, next)) = time.zip((at..copies.len()).find(is_later)) {
+        let is_later_version =
+            |other: &usize| copies[*other].name.position > copies[at].name.position;
+        let next_version_at = (at..copies.len()).find(is_later_version);
+        if let Some((time, next)) = time.zip(next_version_at) {
             for new in self.groups_in(next)?.into_iter().filter(is_served) {
-                if !known.contains(&tenant(&new)) && self.had_backup_at(new.group_id, time)? {
+                if !known_tenants.contains(&tenant(&new))
+                    && self.had_backup_at(new.group_id, time)?
+                {
                     groups.push(new);
                 }
             }
@@ -285,11 +301,11 @@ impl Tenants {
         if newest.state() != State::Purged {
             return Ok(Some(newest.clone()));
         }
-        let mut end = self.readable;
+        let mut end = self.usable_copy_count;
         for timeline in timelines(&self.copies[..end]).rev() {
             let indexes = end - timeline.len()..end;
             end = indexes.start;
-            if let Some(record) = self.before_purge(newest, indexes)? {
+            if let Some(record) = self.record_before_purge(newest, indexes)? {
                 return Ok(Some(record));
             }
         }
@@ -298,7 +314,7 @@ impl Tenants {
 
     /// Returns the tenant's last record before its purge. `indexes` selects the copies of one timeline, which is one history of the
     /// directory between two rollbacks. A binary search works, because no purge is undone within one timeline.
-    fn before_purge(
+    fn record_before_purge(
         &self,
         newest: &GroupRecord,
         mut indexes: Range<usize>,

@@ -1,10 +1,10 @@
 //! Runs the append workload of `bench log append` and `bench fsync`. Each writer thread appends to its groups round-robin, and waits
 //! until each append is durable.
 //!
-//! The concurrency therefore depends only on the number of threads.
+//! The number of appends in flight therefore depends on the number of threads, and not on the number of groups.
 //!
 //! The main thread samples the store's sync counter, and also tells the writers when the measurement window begins and ends. The
-//! counts of syncs and appends thus cover the same time, even if that thread runs late on a busy machine.
+//! counts of syncs and appends thus cover the same time, even if the main thread runs late on a busy machine.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -91,7 +91,7 @@ struct GroupState {
 
 impl GroupState {
     /// Returns the group's next append, and advances the state past it.
-    fn next(&mut self, plan: &Plan) -> Append {
+    fn next_append(&mut self, plan: &Plan) -> Append {
         self.appends += 1;
         let kept_entries = COMPACTION_PERIOD_APPENDS * plan.batch;
         let compacts = plan.compaction == Compaction::Steady
@@ -146,25 +146,27 @@ pub(super) fn run(
             bar.tick();
             store.check()
         };
-        let outcome = stop
+        // The result has the window's length, the bytes written, and the increase of the counters.
+        let window_result = stop
             .sleep_until(start + plan.warmup, check_store)
             .and_then(|()| {
                 // The zero is a placeholder for the number of syncs, which is set below.
-                let (bytes, mut start_counters) = (store.written_bytes(), Counters::now(dir, 0));
+                let (bytes_before, mut start_counters) =
+                    (store.written_bytes(), Counters::now(dir, 0));
                 let window_start = Instant::now();
                 start_counters.syncs = store.syncs(); // read last, because sampling the other counters is slow
                 window.has_begun.store(true, Ordering::Relaxed);
                 stop.sleep_until(window_start + plan.seconds, check_store)?;
                 window.has_ended.store(true, Ordering::Relaxed);
                 let (syncs, time) = (store.syncs(), window_start.elapsed());
-                let bytes = store.written_bytes() - bytes;
+                let bytes = store.written_bytes() - bytes_before;
                 Ok((
                     time,
                     bytes,
                     Counters::now(dir, syncs).since(&start_counters),
                 ))
             });
-        if outcome.is_err() {
+        if window_result.is_err() {
             stop.set();
         }
         let mut measurement = Measurement {
@@ -191,9 +193,9 @@ pub(super) fn run(
             }
         }
         first_error.map_or(Ok(()), Err)?;
-        (measurement.time, measurement.log_bytes, measurement.spent) = outcome?;
-        // Each round of a writer needs its own sync, so the number of rounds is a lower bound for the syncs. The sync counter can be
-        // below that bound, because the first round's sync may precede the window.
+        (measurement.time, measurement.log_bytes, measurement.spent) = window_result?;
+        // Each round of a writer needs its own sync, so the busiest writer's number of rounds is a lower bound for the syncs. The
+        // counter can be below that bound: a round counts if it ends within the window, even if its sync preceded the window.
         measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
         Ok(measurement)
     })
@@ -216,14 +218,14 @@ fn append_until(
             compacted: 0,
         })
         .collect();
-    let (mut next, mut latency) = (0, new_histogram());
+    let (mut turn, mut latency) = (0, new_histogram());
     let mut round = Vec::with_capacity(plan.depth as usize);
     loop {
         stop.check()?;
         round.clear();
         for _ in 0..plan.depth {
-            round.push(group_states[next].next(plan));
-            next = (next + 1) % group_states.len();
+            round.push(group_states[turn].next_append(plan));
+            turn = (turn + 1) % group_states.len();
         }
         let start = Instant::now();
         writer.append(&round)?;

@@ -4,6 +4,8 @@
 //! One flusher thread writes all pending appends with one `pwrite` and one `fdatasync`. The file has no index, no recovery and
 //! no space reclamation. It is first filled with zeros and synced, and then overwritten as a ring, so that a sync writes no
 //! metadata.
+//!
+//! A *record* is one encoded append. A *batch* is the set of records that the flusher writes together.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Read};
@@ -24,7 +26,7 @@ use super::{BenchError, Stop};
 const PAGE_BYTES: usize = 4096;
 /// The size of the checksum and the length that precede each record.
 const RECORD_HEADER_BYTES: usize = 8;
-/// The number of bytes that [`scan`] reads at a time.
+/// The number of bytes that [`scan`] reads, and that `load` writes, at a time.
 const SCAN_BYTES: usize = 1 << 20;
 
 /// The records that wait for the flusher.
@@ -41,9 +43,10 @@ struct Shared {
     file_bytes: u64,
     pending: Mutex<Pending>,
     /// The number of the last durable batch.
-    durable: AtomicU64,
-    /// The futex words for even and odd batches. With two words, a completed batch does not wake the writers of the next one.
-    batch_done: [AtomicU32; 2],
+    durable_batch: AtomicU64,
+    /// The futex words on which the writers of even and of odd batches sleep. The flusher increments a word when its batch is durable.
+    /// With two words, a completed batch does not wake the writers of the next one.
+    batch_futexes: [AtomicU32; 2],
     /// The futex word on which the flusher sleeps. It is 1 when the buffer may have records.
     has_work: AtomicU32,
     syncs: SyncCounter,
@@ -84,14 +87,15 @@ impl Raw {
             file,
             file_bytes,
             pending: Mutex::default(),
-            durable: AtomicU64::new(0),
-            batch_done: Default::default(),
+            durable_batch: AtomicU64::new(0),
+            batch_futexes: Default::default(),
             has_work: AtomicU32::new(0),
             syncs: SyncCounter::default(),
             failure: Mutex::new(None),
             flusher_exit: Stop::default(),
             stop: stop.clone(),
         });
+        // The `sync_all` above counts as a sync too.
         shared.syncs.count();
         let flusher = {
             let shared = Arc::clone(&shared);
@@ -99,7 +103,7 @@ impl Raw {
                 if let Err(error) = shared.flush_until_exit() {
                     *shared.failure.lock() = Some(error);
                     shared.stop.set();
-                    shared.batch_done.iter().for_each(increment_and_wake);
+                    shared.batch_futexes.iter().for_each(increment_and_wake);
                 }
             })
         };
@@ -136,6 +140,7 @@ impl Shared {
                 pending.batch_number
             };
             if buffer.is_empty() {
+                // `check` fails once the flag is set.
                 if self.flusher_exit.check().is_err() {
                     return Ok(());
                 }
@@ -152,8 +157,8 @@ impl Shared {
             synced.map_err(BenchError::io("syncing the raw file"))?;
             position += buffer.len() as u64;
             buffer.clear();
-            self.durable.store(batch_number, Ordering::SeqCst);
-            increment_and_wake(self.batch_done(batch_number));
+            self.durable_batch.store(batch_number, Ordering::SeqCst);
+            increment_and_wake(self.futex_of_batch(batch_number));
         }
     }
 
@@ -165,19 +170,19 @@ impl Shared {
     }
 
     /// Returns the futex word on which the writers of this batch wait.
-    fn batch_done(&self, batch_number: u64) -> &AtomicU32 {
-        &self.batch_done[usize::from(!batch_number.is_multiple_of(2))]
+    fn futex_of_batch(&self, batch_number: u64) -> &AtomicU32 {
+        &self.batch_futexes[usize::from(!batch_number.is_multiple_of(2))]
     }
 
     /// Waits until the batch with this number is durable.
-    fn wait(&self, batch_number: u64) -> Result<(), BenchError> {
+    fn wait_until_durable(&self, batch_number: u64) -> Result<(), BenchError> {
         loop {
-            let seen = self.batch_done(batch_number).load(Ordering::SeqCst);
-            if self.durable.load(Ordering::SeqCst) >= batch_number {
+            let seen = self.futex_of_batch(batch_number).load(Ordering::SeqCst);
+            if self.durable_batch.load(Ordering::SeqCst) >= batch_number {
                 return Ok(());
             }
             self.stop.check()?;
-            wait(self.batch_done(batch_number), seen);
+            wait(self.futex_of_batch(batch_number), seen);
         }
     }
 }
@@ -217,7 +222,7 @@ impl Writer for RawWriter<'_> {
             pending.batch_number + 1
         };
         shared.wake_flusher();
-        shared.wait(batch_number)
+        shared.wait_until_durable(batch_number)
     }
 }
 
@@ -227,6 +232,7 @@ fn increment_and_wake(word: &AtomicU32) {
     wake_all(word);
 }
 
+/// Creates an empty file, which must not exist yet.
 pub(super) fn create(path: &Path) -> Result<File, BenchError> {
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create_new(true).open(path);

@@ -38,7 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the index that a group's last entry has after the load.
 ///
-/// The entries are divided evenly among the groups, whose ids start at 1. The first groups get one entry each of the remainder.
+/// The entries are divided evenly among the groups, whose ids start at 1. Each of the first groups gets one more, until the remainder
+/// is used up.
 fn expected_last_index(args: &LoadArgs, group: u32) -> u64 {
     let groups = u64::from(args.groups);
     args.entries / groups + u64::from(u64::from(group - 1) < args.entries % groups)
@@ -211,8 +212,8 @@ pub(super) fn recover(args: &RecoverBenchArgs, stop: &Stop) -> Result<RecoverRep
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
     let bounds = store.stored_bounds();
     let wrong = (1..=load.groups).filter(|group| {
-        let found = bounds.get(group).map_or(0, |bounds| bounds.1);
-        found != expected_last_index(load, *group)
+        let found_last = bounds.get(group).map_or(0, |&(_, last)| last);
+        found_last != expected_last_index(load, *group)
     });
     let groups_wrong = wrong.count() as u64;
     let seconds = started.elapsed().as_secs_f64();
@@ -343,8 +344,8 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     let load_s = load_in_child(load, work.path(), &[], stop)?;
     let log = work.path().join(LOG_DIR);
     let store = LogStore::open(&log, Writes::default(), load.payload, stop)?;
-    // `disk_usage` returns the pair (allocated bytes, apparent bytes).
-    let usage_before = disk_usage(&log);
+    // The apparent size is the files' length, which can differ from their allocated disk space.
+    let (allocated_before, apparent_before) = disk_usage(&log);
     let start_counters = Counters::now(work.path(), store.syncs());
     let started = Instant::now();
     // Returns the first and last index that a group keeps.
@@ -353,19 +354,23 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
         (last - (last / KEPT_DIVISOR).max(1) + 1, last)
     };
     let compact_to: Vec<_> = (1..=load.groups)
-        .map(|group| (group, kept_range(group).0 - 1))
+        .map(|group| {
+            let (first_kept, _) = kept_range(group);
+            (group, first_kept - 1)
+        })
         .collect();
     store.compact(&compact_to)?;
     let truncate_s = started.elapsed().as_secs_f64();
-    // The log frees disk space in the background. The loop below advances `compact_s` to the last change of the disk usage.
+    // The compaction is durable after `truncate_s`, but the log frees the disk space in the background. `compact_s` includes that
+    // reclamation: the loop below advances it to the last change of the disk usage.
     let mut compact_s = truncate_s;
     let (mut usage_after, mut unchanged_since) = (disk_usage(&log), Instant::now());
-    let limit = Instant::now() + SETTLE_TIMEOUT;
-    while unchanged_since.elapsed() < SETTLE_TIME && Instant::now() < limit {
+    let deadline = Instant::now() + SETTLE_TIMEOUT;
+    while unchanged_since.elapsed() < SETTLE_TIME && Instant::now() < deadline {
         stop.sleep_until(Instant::now() + POLL_INTERVAL, || store.check())?;
-        let now = disk_usage(&log);
-        if now != usage_after {
-            (usage_after, unchanged_since) = (now, Instant::now());
+        let usage = disk_usage(&log);
+        if usage != usage_after {
+            (usage_after, unchanged_since) = (usage, Instant::now());
             compact_s = started.elapsed().as_secs_f64();
         } else if store.is_too_large() {
             // The log still exceeds its size limit, so reclamation has not finished. Reclamation moves live entries into a
@@ -380,20 +385,22 @@ pub(super) fn compact(args: &CompactBenchArgs, stop: &Stop) -> Result<CompactRep
     });
     let groups_wrong = wrong.count() as u64;
     let kept_entries: u64 = (1..=load.groups)
-        .map(|g| kept_range(g).1 - kept_range(g).0 + 1)
+        .map(kept_range)
+        .map(|(first, last)| last - first + 1)
         .sum();
     let max_rss_mib = max_rss_mib();
     store.close();
+    let (allocated_after, apparent_after) = usage_after;
     Ok(CompactReport {
         load: load_fields(load, "compact", false, load_s),
         compact_s: Figure(compact_s),
         truncate_s: Figure(truncate_s),
         reclaim_s: Figure(compact_s - truncate_s),
-        disk_bytes_before: usage_before.0,
-        disk_bytes_after: usage_after.0,
-        disk_bytes_reclaimed: usage_before.0.saturating_sub(usage_after.0),
-        apparent_bytes_before: usage_before.1,
-        apparent_bytes_after: usage_after.1,
+        disk_bytes_before: allocated_before,
+        disk_bytes_after: allocated_after,
+        disk_bytes_reclaimed: allocated_before.saturating_sub(allocated_after),
+        apparent_bytes_before: apparent_before,
+        apparent_bytes_after: apparent_after,
         live_payload_bytes: kept_entries * u64::from(load.payload),
         write_bytes: spent.write_bytes,
         fsyncs: spent.syncs,

@@ -58,13 +58,15 @@ pub(crate) fn start(args: TenantsArgs, options: Options, format: OutputFormat) -
         // Reading the servers' resource usage now detects a wrong process id before the run.
         Usage::of(&args.pids)?;
         let args = Arc::new(args);
-        // `existing` has the id of each tenant's Raft group, or is empty if the tenants have no groups of their own.
-        // `None` means that the groups do not exist, so the benchmark creates temporary ("scratch") groups.
-        let existing = match args.isolation {
+        // `existing_groups` has three cases:
+        // - With `--isolation group`, it has the id of each tenant's Raft group.
+        // - With `--isolation group`, it is `None` if those groups do not exist. The benchmark then creates temporary ("scratch") groups.
+        // - With another isolation, it is an empty list, because the tenants have no groups of their own.
+        let existing_groups = match args.isolation {
             Isolation::Group => groups::existing(&args, &options).await?,
             Isolation::Prefix | Isolation::Cluster => Some(Vec::new()),
         };
-        if let Some(groups) = existing {
+        if let Some(groups) = existing_groups {
             return measure_and_print(&args, &groups, &options, format).await;
         }
         let mut scratch = Scratch::connect(&options).await?;
@@ -110,6 +112,7 @@ async fn measure(
     groups: &[u32],
     options: &Options,
 ) -> Result<Report, Error> {
+    // The tally collects the latencies and failures of all tenants.
     let tally = Arc::new(Tally::default());
     let (mut tenants, mut watches) = (Vec::new(), JoinSet::new());
     let bar = progress("setting up tenants", count.into());
@@ -140,28 +143,28 @@ async fn measure(
     bar.finish_and_clear();
 
     let counters_before = LogCounters::read(options).await;
-    let begin = Instant::now();
-    let measurement_start = begin + Duration::from_secs(args.warmup);
+    let load_start = Instant::now();
+    let measurement_start = load_start + Duration::from_secs(args.warmup);
     let end = measurement_start + Duration::from_secs(args.seconds);
     tally.measure_from(measurement_start);
     // Each tenant has one task for each type of call.
-    let mut loops = JoinSet::new();
+    let mut call_loops = JoinSet::new();
     for tenant in &tenants {
         for call in Call::ALL {
-            loops.spawn(Arc::clone(tenant).drive(call, end));
+            call_loops.spawn(Arc::clone(tenant).drive(call, end));
         }
     }
     let bar = progress("running", args.warmup + args.seconds);
     let mut usage_before = Usage::default();
     for second in 0..=args.warmup + args.seconds {
-        sleep_until(begin + Duration::from_secs(second)).await;
+        sleep_until(load_start + Duration::from_secs(second)).await;
         bar.set_position(second);
         if second == args.warmup {
             usage_before = Usage::of(&args.pids)?;
         }
     }
     let usage_after = Usage::of(&args.pids)?;
-    loops.join_all().await;
+    call_loops.join_all().await;
     let missing_events = || tenants.iter().map(|tenant| tenant.unseen_writes()).sum();
     while missing_events() > 0 && end.elapsed() < EVENT_TIMEOUT {
         sleep(Duration::from_millis(50)).await;
@@ -170,10 +173,16 @@ async fn measure(
     // The resource usage of the server processes, if their ids were given.
     let servers =
         (!args.pids.is_empty()).then(|| usage_after.since(usage_before, count_f64(args.seconds)));
-    let batching = LogCounters::read(options)
+    let entries_per_fsync = LogCounters::read(options)
         .await
         .entries_per_fsync(&counters_before);
-    Ok(tally.report(count, args.seconds, missing_events(), servers, batching))
+    Ok(tally.report(
+        count,
+        args.seconds,
+        missing_events(),
+        servers,
+        entries_per_fsync,
+    ))
 }
 
 fn progress(message: &'static str, length: u64) -> ProgressBar {

@@ -56,7 +56,9 @@ pub type Channel = InterceptedService<tonic::transport::Channel, Bearer>;
 /// An interceptor that adds metadata to each call: the bearer token from `--token`, and the node chosen with [`Client::via`].
 #[derive(Clone)]
 pub struct Bearer {
+    /// The value of the `authorization` header, which identifies the operator to the node.
     token: Option<MetadataValue<Ascii>>,
+    /// The id of the node to which the connected node forwards the calls.
     node: Option<u32>,
 }
 
@@ -84,8 +86,8 @@ pub struct Client {
     explicit_timeout: Option<Duration>,
     /// The timeout of each call: the value of `--timeout`, or else a default.
     timeout: Duration,
-    /// The etcd auth token from [`Self::log_in`], which identifies the user to a group.
-    token: Option<MetadataValue<Ascii>>,
+    /// The etcd auth token from [`Self::log_in`], which identifies the user to a group. It is unrelated to the bearer token.
+    etcd_token: Option<MetadataValue<Ascii>>,
 }
 
 impl Client {
@@ -126,24 +128,24 @@ impl Client {
             .connect_timeout(timeout)
             .http2_keep_alive_interval(PING_PERIOD)
             .keep_alive_timeout(PING_TIMEOUT);
-        let bearer = options
+        let authorization = options
             .token
             .as_ref()
             .map(|token| format!("Bearer {}", token.trim()).parse());
-        let bearer = bearer.transpose().map_err(|_| Error::Usage {
+        let authorization = authorization.transpose().map_err(|_| Error::Usage {
             message: "--token must be one word of plain text".to_owned(),
         })?;
         match dial(&target).await {
             Ok(channel) => Ok(Self {
                 channel,
                 bearer: Bearer {
-                    token: bearer,
+                    token: authorization,
                     node: None,
                 },
                 endpoint,
                 explicit_timeout: options.timeout,
                 timeout,
-                token: None,
+                etcd_token: None,
             }),
             Err(source) => Err(Error::Connect { endpoint, source }),
         }
@@ -151,8 +153,9 @@ impl Client {
 
     /// Connects to an address that a node has reported ("named"), such as the address of a peer.
     ///
-    /// The bearer token is only sent to the configured endpoints, because any other receiver could misuse it. An address that is not
-    /// a configured endpoint is therefore refused if there is a token. Such an address is also refused if it is a URL.
+    /// A configured endpoint is always accepted. Any other address is refused in two cases:
+    /// - There is a bearer token, which the receiver could misuse.
+    /// - The address is a URL instead of `HOST:PORT`.
     pub async fn connect_named(address: &str, options: &Options) -> Result<Self, Error> {
         if options.endpoints.iter().any(|given| given == address)
             || (options.token.is_none() && !address.contains("://"))
@@ -217,15 +220,17 @@ impl Client {
                 Err(failure) => options.warn(Warning::Failed(failure)),
             }
         }
+        // No endpoint is the node itself, so the others are asked to forward the call.
         for client in others.iter().map(|other| other.via(id)) {
             match client.status(&[]).await {
                 Ok(status) if status.node_id == id => return Ok(client.for_work()),
+                // The failure does not come from a missing directory, so no further endpoint is tried.
                 Err(failure) if !failure.is_without_directory() => {
                     options.warn(Warning::Skipped(failure));
                     break;
                 }
-                // A node that is not enrolled does not forward the call, and responds with its own status.
-                // Try the next endpoint.
+                // This endpoint is not enrolled, so it cannot forward the call: it has responded with its own status, or has refused.
+                // The next endpoint is tried.
                 Ok(_) | Err(_) => {}
             }
         }
@@ -270,7 +275,7 @@ impl Client {
         match self.replica_id(group).await {
             Ok(group_id) => Ok((self.clone(), group_id)),
             Err(failure) if matches!(failure.code(), Some(Code::NotFound | Code::Unavailable)) => {
-                // `None` means that the directory could not name another replica, so the first error is returned.
+                // `find_replica_via` returns `None` if the group's record is unavailable. The connected node's error is then returned.
                 find_replica_via(self, group).await.unwrap_or(Err(failure))
             }
             Err(failure) => Err(failure),
@@ -356,7 +361,7 @@ impl Client {
             let group = group.to_string().parse().expect("a name is plain text");
             request.metadata_mut().insert(GROUP_METADATA, group);
         }
-        if let Some(token) = &self.token {
+        if let Some(token) = &self.etcd_token {
             request.metadata_mut().insert("token", token.clone());
         }
         request
@@ -371,7 +376,7 @@ impl Client {
         let request = self.group_request(group, AuthenticateRequest { name, password });
         let mut auth = self.auth();
         let response = self.answer("authenticate", auth.authenticate(request));
-        self.token = response.await?.token.parse().ok();
+        self.etcd_token = response.await?.token.parse().ok();
         Ok(())
     }
 

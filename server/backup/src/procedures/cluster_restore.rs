@@ -64,8 +64,8 @@ pub struct Restore {
     target_directory_id: u64,
     /// The target cluster's groups before the restore.
     existing_groups: Vec<GroupRecord>,
-    /// The tenants of the source cluster, and of the clusters that kept running after the source had stopped. Any of these clusters
-    /// may have purged a tenant.
+    /// The records of each cluster that may have purged one of the tenants: the source itself, and the clusters that kept running after
+    /// the source had stopped.
     later_clusters: Vec<Arc<Tenants>>,
     /// Limits the number of groups whose snapshot is in a temporary file at the same time.
     transfers: Semaphore,
@@ -86,10 +86,10 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
                 source.tenants.copies[0].name.time
             ))
         })?;
-    let stored = source.work(|tenants| tenants.archive.groups()).await?;
+    let groups_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
     // Both warnings are about groups that have data in the backup, but that will not be restored.
-    source.warn_of_unrecorded(&stored);
-    source.warn_of_dropped(&stored, &wanted);
+    source.warn_of_unrecorded(&groups_in_bucket);
+    source.warn_of_dropped(&groups_in_bucket, &wanted);
     if let Some(clock_warning) =
         at.and_then(|at| source.tenants.clock_warning(&source.tenants.copies, at))
     {
@@ -123,13 +123,13 @@ fn warn_of_unrestored_tenants(source: &Source, other: &Tenants) {
     let (source_tenants, id) = (&source.tenants, other.archive.directory);
     let was_not_restored =
         |it: &&GroupRecord| is_served(it) && source_tenants.of(tenant_of(it, id)).is_empty();
-    let unrestored = other.groups().filter(was_not_restored).count();
-    if unrestored > 0
-        && source_tenants
-            .groups()
-            .any(|it| it.tenant_directory_id == id)
-    {
-        let unrestored = groups(unrestored);
+    let unrestored_count = other.groups().filter(was_not_restored).count();
+    let is_restored_from_other = source_tenants
+        .groups()
+        .any(|it| it.tenant_directory_id == id);
+    if unrestored_count > 0 && is_restored_from_other {
+        // `groups` formats a number of groups as text.
+        let unrestored = groups(unrestored_count);
         source.warn(&format!(
             "the source lacks {unrestored} of its origin: `--directory {id}` restores them"
         ));
@@ -174,7 +174,8 @@ impl Restore {
         };
         // Each attempt uses the next node. A failure is only a warning, except in the last attempt, which follows the loop.
         for node_index in node_index..node_index + ATTEMPTS - 1 {
-            let cause = match self.attempt(group, &takeover, node_index).await? {
+            let import_result = self.attempt(group, &takeover, node_index).await?;
+            let cause = match import_result {
                 Err(cause) => cause,
                 outcome => return outcome,
             };
@@ -196,6 +197,8 @@ impl Restore {
         record.name.clone_from(&group.name);
         record.policy.get_or_insert_default().port = port(group);
         let tenant = |group| tenant_of(group, source.directory());
+        // `others` has the other live tenants in the newest records. The check applies only to a restore to an earlier time, because a
+        // name or a port can have changed its owner since then.
         let others = source.tenants.groups().filter(|it| is_live(it));
         let others = others.filter(|it| self.request.at.is_some() && tenant(it) != tenant(group));
         for other in others {
@@ -215,8 +218,10 @@ impl Restore {
         Ok(record)
     }
 
-    /// Tries to restore one tenant on the node that `node_index` selects. An error in the outer `Result` is final. After an error in
-    /// the inner `Result`, another node may succeed.
+    /// Tries to restore one tenant on the node that `node_index` selects.
+    ///
+    /// The outer `Result` is that of the preparation: reading the backup, and checking the target cluster. Its error is final. The
+    /// inner `Result` is that of the import, which may succeed on another node.
     async fn attempt(
         &self,
         group: &GroupRecord,
@@ -224,10 +229,11 @@ impl Restore {
         node_index: usize,
     ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
-        // `None` allows any timeline (branch of the group's history), and `true` lets `fetch` fall back to an older point.
-        let point = (self.request.at.map_or(Point::Newest, Point::At), None);
+        // A timeline (branch of the group's history) of `None` allows any.
+        let (timeline, accepts_older) = (None, true);
+        let point = (self.request.at.map_or(Point::Newest, Point::At), timeline);
         let lineage = source.tenants.lineage(group);
-        let (choice, snapshot) = source.fetch(lineage, point, true).await?;
+        let (choice, snapshot) = source.fetch(lineage, point, accepts_older).await?;
         let mut directory = Directory::connect(WHAT, &self.request.options).await?;
         takeover.check(&directory, &self.existing_groups)?;
         if self.request.dry_run {

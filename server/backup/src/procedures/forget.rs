@@ -1,7 +1,7 @@
 //! `backup forget`: erases a purged tenant's objects from one cluster's folder in the backup bucket.
 //!
 //! A tenant is *purged* when its groups have been deleted for good. Its *lineage* is the list of groups that it has had. The
-//! *directory* is a cluster's metadata group, and its id identifies the cluster.
+//! *directory* is a cluster's metadata group, and its id identifies the cluster. The *source* is the cluster whose folder is used.
 
 use multiraft_server_client::text::group_title;
 use multiraft_server_client::{Error, GroupRef};
@@ -12,13 +12,14 @@ use crate::tenants::{Tenants, tenant_of};
 /// Erases a tenant's objects, and returns their number.
 ///
 /// The tenant must be purged, because its group's leader would otherwise upload the data again. A cluster that has stopped can never
-/// record the purge. The tenant's objects in such a cluster's folder may be erased if a later cluster shows the tenant as purged.
+/// record the purge. The tenant's objects in such a cluster's folder may be erased if a *later cluster* shows the tenant as purged.
+/// A later cluster is one that was active after the stop, and may have restored the tenant.
 pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
     let (lineage, source_id) = (source.lineage(group)?, source.directory());
     let tenant = tenant_of(&lineage[0], source_id);
     // The other clusters that have a folder in this bucket.
     let others = source.work(Tenants::others).await?;
-    let is_purged_in_later_cluster =
+    let is_later_and_has_purged =
         |it: &Tenants| it.is_purged(tenant) && it.has_outlived(&source.tenants);
     // A running cluster writes heartbeats to the bucket. They show whether the source cluster has stopped.
     let (heartbeats, now) = (
@@ -26,12 +27,12 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
         source.tenants.archive.bucket.now(),
     );
     // A later cluster's purge counts only if the source has heartbeats, and does not merely look stopped because its clock is slow.
-    let was_purged_after_restore = heartbeats.last().is_some()
+    let is_purged_in_later_cluster = heartbeats.last().is_some()
         && !heartbeats.is_running_with_slow_clock(now)
-        && others.iter().any(is_purged_in_later_cluster);
+        && others.iter().any(is_later_and_has_purged);
     if let Some(unpurged) = lineage
         .iter()
-        .rfind(|it| !source.tenants.is_gone(it) && !was_purged_after_restore)
+        .rfind(|it| !source.tenants.is_gone(it) && !is_purged_in_later_cluster)
     {
         let (title, id) = (group_title(unpurged), unpurged.group_id);
         return Err(source.refusal(format!(
@@ -39,8 +40,8 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    // A rollback of the directory may have removed newer groups of this tenant from its lineage (`undone`). Those groups are erased
-    // too, unless the command names just one of them.
+    // A group is "undone" if it had replaced the tenant's group, and a rollback of the directory has then lost its record. If the command
+    // names an undone group, `lineage` has only that group, and no other is erased. Otherwise all undone groups are erased too.
     let is_whole_lineage = lineage == source.tenants.of(tenant);
     let undone = source.tenants.undone(tenant).filter(|_| is_whole_lineage);
     let ids: Vec<u32> = lineage

@@ -73,21 +73,22 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
 }
 
 /// Runs `backup now` for these groups, and returns their highest revision.
-async fn upload(
+async fn upload_now(
     directory: &Directory,
     groups: &[GroupRecord],
     note: Printer,
 ) -> Result<i64, String> {
-    // `false` means that the upload need not be a full copy.
-    let uploads = Uploads::new(directory, false);
+    let is_full_copy = false;
+    let uploads = Uploads::new(directory, is_full_copy);
     let line = || "waiting for the last writes to reach the bucket".to_owned();
     let running = with_progress(note, line, uploads.run(groups));
     // `run` returns the outcome of the upload of the directory's own records.
-    let records = tokio::time::timeout(UPLOAD_TIMEOUT, running).await;
+    let records_outcome = tokio::time::timeout(UPLOAD_TIMEOUT, running).await;
     let highest = groups.iter().try_fold(0, |highest: i64, group| {
         uploads.outcome(group).map(|revision| highest.max(revision))
     })?;
-    records.map_err(|_| "the directory's leader has not answered")??;
+    // The first `?` handles the timeout, and the second a failed upload of the records.
+    records_outcome.map_err(|_| "the directory's leader has not answered")??;
     Ok(highest)
 }
 
@@ -99,29 +100,30 @@ pub async fn restore(
 ) -> Result<(Choice, Option<GroupRecord>), Error> {
     let mut directory = Directory::connect(WHAT, options).await?;
     let note = location.note;
-    let (target_id, existing_groups) = (directory_id(&directory), all_groups(&directory).await?);
+    let (target_directory_id, existing_groups) =
+        (directory_id(&directory), all_groups(&directory).await?);
     // Find the group that the request names in this cluster. A live group is preferred, and then the group that was deleted last.
-    let named = existing_groups.iter().filter(|group| match &request.group {
+    let candidates = existing_groups.iter().filter(|group| match &request.group {
         GroupRef::Name(name) => group.name == *name,
         GroupRef::Id(id) => group.group_id == id.0,
     });
-    let named = named
+    let named_group = candidates
         .filter(|group| group.state() != State::Purged)
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
     // Upload the tenant's last writes first, so that the restore can be undone. Another cluster's backup needs no upload.
-    let uploaded = match location.directory {
-        Some(other) if other != target_id => Ok(0),
-        Some(_) | None => upload(&directory, named.as_slice(), note).await,
+    let upload_result = match location.directory {
+        Some(other) if other != target_directory_id => Ok(0),
+        Some(_) | None => upload_now(&directory, named_group.as_slice(), note).await,
     };
-    let source = Source::open(WHAT, location, Fallback::Prefer(target_id)).await?;
+    let source = Source::open(WHAT, location, Fallback::Prefer(target_directory_id)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
     // The restore is refused if the name belongs to different tenants in the backup and in this cluster. A clone from another cluster
     // is exempt from this check.
-    let is_foreign_clone = source.directory() != target_id && request.clone.is_some();
-    if let Some(other) = named.filter(|group| {
-        is_live(group) && tenant_of(group, target_id) != tenant && !is_foreign_clone
+    let is_foreign_clone = source.directory() != target_directory_id && request.clone.is_some();
+    if let Some(other) = named_group.filter(|group| {
+        is_live(group) && tenant_of(group, target_directory_id) != tenant && !is_foreign_clone
     }) {
         return Err(source.refusal(format!(
             "{} is not the tenant that the backup knows as {}",
@@ -129,32 +131,32 @@ pub async fn restore(
             request.group
         )));
     }
-    let live = existing_groups
+    let live_group = existing_groups
         .iter()
-        .find(|group| is_live(group) && tenant_of(group, target_id) == tenant);
-    // `tenant.0` is the id of the directory that created the tenant. If this directory created the tenant but has no record of it, a
-    // rollback of the directory has dropped that record.
-    let is_missing_from_directory = tenant.0 == target_id
+        .find(|group| is_live(group) && tenant_of(group, target_directory_id) == tenant);
+    // If this directory created the tenant but has no record of it, a rollback of the directory has dropped that record.
+    let (creating_directory_id, _) = tenant;
+    let is_missing_from_directory = creating_directory_id == target_directory_id
         && existing_groups
             .iter()
-            .all(|it| tenant_of(it, target_id) != tenant);
+            .all(|it| tenant_of(it, target_directory_id) != tenant);
     if is_missing_from_directory && request.clone.is_none() {
         return Err(source.refusal(format!(
             "a rollback has dropped {} from the directory: restore it with --as, and issue new credentials",
             group_title(&lineage[0])
         )));
     }
-    let target = target(&request, &source, &lineage[0], live).await?;
+    let target = takeover_target(&request, &source, &lineage[0], live_group).await?;
     let takeover = Takeover {
         target,
         is_forced: request.force,
     };
     takeover.check(&directory, &existing_groups)?;
-    // `false` forbids a fallback to an older point.
-    let fetching = source.fetch(lineage, request.point, false);
+    let accepts_older = false;
+    let fetching = source.fetch(lineage, request.point, accepts_older);
     let (choice, snapshot) = source.reading(fetching).await?;
-    if source.directory() == target_id {
-        check_uploaded(&request, &source, &takeover, uploaded, choice.highest)?;
+    if source.directory() == target_directory_id {
+        check_uploaded(&request, &source, &takeover, upload_result, choice.highest)?;
     }
     // A client certificate names its group by id, so an id that both clusters use can admit the wrong tenant.
     former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
@@ -162,15 +164,15 @@ pub async fn restore(
     // with the clone's name. A clone without a predecessor keeps the backup's revision.
     let is_predecessor = |group: &&GroupRecord| match &request.clone {
         Some(name) => group.name == *name,
-        None => tenant_of(group, target_id) == tenant,
+        None => tenant_of(group, target_directory_id) == tenant,
     };
     let predecessors = existing_groups.iter().chain(lineage).filter(is_predecessor);
     let highest_first_revision = predecessors.map(|group| group.first_revision).max();
     let gap = revision_gap(&source, &directory, &choice);
     let highest = choice.highest.max(highest_first_revision.unwrap_or(0));
-    let mut options = takeover.options(&directory, gap, highest).await?;
+    let mut import_options = takeover.options(&directory, gap, highest).await?;
     if request.clone.is_some() && highest_first_revision.is_none() {
-        (options.bump_revision, options.least_revision) = (0, 0);
+        (import_options.bump_revision, import_options.least_revision) = (0, 0);
     }
     if request.dry_run {
         return Ok((choice, None));
@@ -182,39 +184,39 @@ pub async fn restore(
     if !usable.contains(&importer.node()) {
         importer = Importer::at(directory.client().via(usable[0])).await?;
     }
-    let import_data = |id| importer.import(id, options, |to| send(snapshot, to));
+    let import_data = |id| importer.import(id, import_options, |to| send(snapshot, to));
     let running = takeover.run(&mut directory, importer.node(), import_data, |_| {});
     let progress_line = || "copying the group to its nodes".to_owned();
     let mut changed = with_progress(note, progress_line, running).await?;
-    let new = changed.groups.pop().unwrap_or_default();
-    // Upload both groups. The old group's last writes make the restore undoable. The new group's first full copy marks the time
-    // from which restores use the new group.
+    let new_group = changed.groups.pop().unwrap_or_default();
+    // After a replacement, the new group is uploaded, because its first full copy marks the time from which restores use that group.
+    // Without `--force`, the replaced group is uploaded too, because its last writes make the restore undoable.
     if request.clone.is_none() {
         let groups = match takeover.target {
-            Target::Live(old) if !request.force => vec![new.clone(), old],
-            Target::Live(_) | Target::Absent(_) => vec![new.clone()],
+            Target::Live(old) if !request.force => vec![new_group.clone(), old],
+            Target::Live(_) | Target::Absent(_) => vec![new_group.clone()],
         };
-        let upload_error = upload(&directory, &groups, note).await.err();
+        let upload_error = upload_now(&directory, &groups, note).await.err();
         changed.warnings.extend(
             upload_error
                 .map(|cause| format!("the bucket does not have the replacement yet: {cause}")),
         );
     }
     changed.warnings.iter().for_each(|text| source.warn(text));
-    Ok((choice, Some(new)))
+    Ok((choice, Some(new_group)))
 }
 
 /// Refuses a replacement without `--force` if the bucket may lack the tenant's last writes, because no later restore could bring them
-/// back. `uploaded` is the revision that the leader has reported as uploaded, and `stored` is the highest revision in the bucket.
+/// back. `upload_result` has the revision that the group's leader has reported as uploaded, or the reason why it has not.
 fn check_uploaded(
     request: &Request,
     source: &Source,
     takeover: &Takeover,
-    uploaded: Result<i64, String>,
-    stored: i64,
+    upload_result: Result<i64, String>,
+    highest_in_bucket: i64,
 ) -> Result<(), Error> {
-    let cause = match uploaded {
-        Ok(revision) if revision <= stored => return Ok(()),
+    let cause = match upload_result {
+        Ok(revision) if revision <= highest_in_bucket => return Ok(()),
         Ok(revision) => {
             format!("the group's leader has uploaded revision {revision} to another bucket")
         }
@@ -232,15 +234,15 @@ fn check_uploaded(
 }
 
 /// Returns what the restore creates or replaces: the tenant's live group, a new group for an absent tenant, or a clone.
-async fn target(
+async fn takeover_target(
     request: &Request,
     source: &Source,
     group: &GroupRecord,
-    live: Option<&GroupRecord>,
+    live_group: Option<&GroupRecord>,
 ) -> Result<Target, Error> {
     let (Some(name), group) = (&request.clone, group.clone()) else {
-        return Ok(match live {
-            Some(live) => Target::Live(live.clone()),
+        return Ok(match live_group {
+            Some(live_group) => Target::Live(live_group.clone()),
             None => Target::Absent(restored_record(source, group).await?),
         });
     };
@@ -287,7 +289,10 @@ pub(super) async fn restored_record(
 /// Streams a snapshot to the importing node. The stream ends early, without an error, if the node has already responded.
 pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
     blocking(WHAT, move || {
-        match snapshot.write_to(&mut BufWriter::with_capacity(PART_BYTES, ImportWriter(to))) {
+        match snapshot.write_to(&mut BufWriter::with_capacity(
+            PART_BYTES,
+            ImportWriter { parts: to },
+        )) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => written,
         }
@@ -296,12 +301,14 @@ pub(super) async fn send(snapshot: Snapshot, to: Parts) -> Result<(), Error> {
 }
 
 /// A writer that sends its bytes to the import stream.
-struct ImportWriter(Parts);
+struct ImportWriter {
+    parts: Parts,
+}
 
 impl Write for ImportWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let data = &bytes[..bytes.len().min(PART_BYTES)];
-        let sent = self.0.blocking_send(data_part(data.to_vec()));
+        let sent = self.parts.blocking_send(data_part(data.to_vec()));
         sent.map(|()| data.len())
             .map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

@@ -2,7 +2,10 @@
 //!
 //! The backup includes the cluster's *directory*, its metadata group. The directory's id identifies the cluster, and its *records*
 //! describe the groups. A *tenant* is one key-value store as its clients see it. It gets a new group each time that its data is
-//! replaced.
+//! replaced, and the list of those groups is its *lineage*.
+//!
+//! A *rollback* resets the directory's disks to an earlier state, and so *drops* the records of newer groups. A dropped group that had
+//! replaced a tenant's earlier group is called *undone*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ pub struct Location {
     pub note: Printer,
 }
 
-/// The opened backup of one cluster.
+/// The opened backup of one cluster, which is the source of a command's data.
 pub struct Source {
     /// The command's name, for error messages.
     pub what: &'static str,
@@ -99,7 +102,10 @@ impl Source {
             }
             (lineage, _) => lineage?,
         };
-        source.reading(source.fetch(lineage, point, false)).await
+        let accepts_older = false;
+        source
+            .reading(source.fetch(lineage, point, accepts_older))
+            .await
     }
 
     /// Opens the bucket, and reads the records of one cluster. `fallback` chooses the cluster if `location` names none.
@@ -123,7 +129,7 @@ impl Source {
             read.map_err(|error| error.to_string())
         });
         let tenants = with_progress(note, || "waiting for the bucket".to_owned(), tenants).await?;
-        // This fails if the newest records were uploaded and then lost.
+        // `complete_until` fails if the newest records were uploaded and then lost.
         if let Err(error) = tenants.complete_until() {
             note(&format!("warning: {error}"));
         }
@@ -139,6 +145,7 @@ impl Source {
         })
     }
 
+    /// Returns the directory id of the cluster that wrote the backup.
     pub fn directory(&self) -> u64 {
         self.tenants.archive.directory
     }
@@ -155,10 +162,11 @@ impl Source {
         (self.note)(&format!("warning: {}", escape(text.as_bytes())));
     }
 
-    /// Warns of the groups in the bucket (`stored`) that the directory's records lack, or show as still being created or imported.
-    pub(super) fn warn_of_unrecorded(&self, stored: &[u32]) {
-        let mut unrecorded: BTreeSet<u32> = stored.iter().copied().collect();
+    /// Warns of the groups in the bucket that the directory's records lack, or show as still being created or imported.
+    pub(super) fn warn_of_unrecorded(&self, groups_in_bucket: &[u32]) {
+        let mut unrecorded: BTreeSet<u32> = groups_in_bucket.iter().copied().collect();
         for group in self.tenants.groups() {
+            // A live group that the backup does not cover is still being created or imported.
             if is_backed_up(group) || !is_live(group) {
                 unrecorded.remove(&group.group_id);
             }
@@ -171,15 +179,16 @@ impl Source {
         }
     }
 
-    /// Warns of the groups in the bucket (`stored`) whose records were lost when the directory's disks were rolled back to an earlier
-    /// state. The groups that will be restored anyway (`wanted`) get no warning.
-    pub(super) fn warn_of_dropped(&self, stored: &[u32], wanted: &[GroupRecord]) {
+    /// Warns of the groups in the bucket that a rollback has dropped. The groups that will be restored anyway (`wanted`) get no warning.
+    pub(super) fn warn_of_dropped(&self, groups_in_bucket: &[u32], wanted: &[GroupRecord]) {
         let dropped = self
             .tenants
             .groups()
             .filter(|it| self.tenants.is_dropped(it));
         let mut ids: Vec<u32> = dropped.map(|group| group.group_id).collect();
-        ids.retain(|id| stored.contains(id) && wanted.iter().all(|it| it.group_id != *id));
+        ids.retain(|id| {
+            groups_in_bucket.contains(id) && wanted.iter().all(|it| it.group_id != *id)
+        });
         if !ids.is_empty() {
             self.warn(&format!(
                 "a rollback has dropped the groups {}, which are left out: `multiraft group restore ID --directory {}` restores each",
@@ -241,7 +250,7 @@ impl Source {
         accepts_older: bool,
     ) -> Result<(Choice, Snapshot), Error> {
         let tenant = tenant_of(&lineage[0], self.directory());
-        // At the requested time, the tenant may have used a group that a rollback of the directory has dropped since.
+        // At the requested time, the tenant may have used a group that is now undone. The point is then read from that group.
         let undone = match point {
             Point::At(time) => self.work(move |it| it.undone_at(tenant, time)).await?,
             Point::Newest | Point::Revision(_) => None,
@@ -256,10 +265,11 @@ impl Source {
         let read = Arc::clone(&self.read);
         let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));
         let (mut choice, snapshot) = reading.await?;
-        // `highest` is the highest revision that any of the tenant's groups has used.
+        // A restored group starts above `choice.highest`, so that value must cover each revision that the tenant has used. A group may
+        // have started at a revision that it never uploaded.
         let first_revisions = lineage.iter().map(|group| group.first_revision);
         choice.highest = first_revisions.fold(choice.highest, i64::max);
-        // A rollback may have undone a replacement of this tenant. The revisions of that group must not be used again either.
+        // The revisions of the tenant's undone groups must not be used again either.
         if self.tenants.undone(tenant).next().is_some() {
             let highest = self.work(move |it| it.highest_revision(tenant)).await?;
             choice.highest = choice.highest.max(highest);

@@ -75,7 +75,7 @@ impl Leaders {
     }
 
     /// Returns the number of groups that have had a leader.
-    fn count(&self) -> usize {
+    fn elected_count(&self) -> usize {
         let term_and_node = self.term_and_node.iter();
         term_and_node
             .filter(|term_and_node| term_and_node.load(Ordering::Relaxed) > 0)
@@ -101,11 +101,14 @@ impl EventSink for Leaders {
     }
 }
 
-/// The durations of the startup phases: opening the nodes, starting the replicas, and electing all leaders.
+/// The durations of the three consecutive startup phases, and the memory in use between the first two.
 pub(super) struct Setup {
-    pub opened: Duration,
-    pub started: Duration,
-    pub elected: Duration,
+    /// The time for opening the nodes.
+    pub open_time: Duration,
+    /// The time for starting the replicas.
+    pub start_time: Duration,
+    /// The time for electing all leaders.
+    pub election_time: Duration,
     /// The resident memory of the process after the nodes were opened, and before the groups were created.
     pub resident_kib: u64,
 }
@@ -118,7 +121,7 @@ pub(super) struct Cluster {
     /// The nodes by position. A node that was killed is `None`.
     nodes: RwLock<Vec<Option<Arc<BenchNode>>>>,
     leaders: Arc<Leaders>,
-    /// The position of the node that was killed, or [`NODES`] if none was.
+    /// The position of the node that was killed last, or [`NODES`] if none was.
     killed_position: AtomicUsize,
     groups: u32,
 }
@@ -141,7 +144,7 @@ impl Cluster {
         let mut nodes = Vec::new();
         for (position, id) in (1..).take(NODES).enumerate() {
             // The cleanup after a signal or a timeout waits for this lock, so that no data directory is deleted while a node opens it.
-            let _opening = plan.opening.lock().await;
+            let _opening = plan.opening_lock.lock().await;
             let port_file = node_dir(dir, position).join("port"); // a restarted node must listen on the same port
             let port = std::fs::read_to_string(&port_file).unwrap_or_else(|_| "0".to_owned());
             let authentication = if let Some(issue_certificate) = plan.tls {
@@ -161,7 +164,7 @@ impl Cluster {
             std::fs::write(&port_file, port).map_err(BenchError::file("writing", &port_file))?;
             nodes.push(Arc::new(node));
         }
-        let opened = started_at.elapsed();
+        let open_time = started_at.elapsed();
         let resident_kib = resident_kib();
         let started_at = Instant::now();
         let addresses = nodes.iter().map(|node| node.address().to_owned());
@@ -178,9 +181,9 @@ impl Cluster {
             let started = started.map_err(|error| BenchError::Node(error.to_string()))?;
             started.map_err(|error| BenchError::Node(error.to_string()))?;
         }
-        let started = started_at.elapsed();
+        let start_time = started_at.elapsed();
         let started_at = Instant::now();
-        while leaders.count() < plan.groups as usize {
+        while leaders.elected_count() < plan.groups as usize {
             if started_at.elapsed() > SETUP_TIMEOUT {
                 return Err(BenchError::Node("groups have no leader".to_owned()));
             }
@@ -193,9 +196,9 @@ impl Cluster {
             groups: plan.groups,
         };
         let setup = Setup {
-            opened,
-            started,
-            elected: started_at.elapsed(),
+            open_time,
+            start_time,
+            election_time: started_at.elapsed(),
             resident_kib,
         };
         Ok((cluster, setup))
@@ -265,7 +268,7 @@ impl Cluster {
     }
 
     /// Commits one entry of `payload` bytes in each group. Returns the time from `started_at` until each commit.
-    pub async fn probe(
+    pub async fn commit_in_each_group(
         &self,
         payload: u32,
         started_at: Instant,
@@ -289,7 +292,8 @@ impl Cluster {
         Ok(commit_times)
     }
 
-    /// Returns the total number of entries in the leaders' state machines, without those of [`Self::probe`].
+    /// Returns the total number of entries in the leaders' state machines, minus the one for each group from
+    /// [`Self::commit_in_each_group`].
     pub fn entries(&self) -> u64 {
         let hosts = self.hosts();
         let entries_of_group = |group: u32| {

@@ -22,7 +22,7 @@ use super::super::BenchError;
 use super::super::measure::new_histogram;
 use super::Plan;
 use super::cluster::{BenchHost, Cluster};
-use super::tracks::Tracks;
+use super::tracks::CommitTimes;
 
 /// The number of shared [`ResultBucket`]s in which clients record results. One histogram for each client would take more memory
 /// than the groups under test.
@@ -57,7 +57,7 @@ pub(super) struct Measurement {
     pub latency: Histogram<u64>,
     pub errors: BTreeMap<String, u64>,
     /// The commit times of each group.
-    pub tracks: Arc<Tracks>,
+    pub commit_times: Arc<CommitTimes>,
     /// The number of completed operations, including the warm-up.
     pub done: u64,
 }
@@ -75,14 +75,14 @@ struct Shared {
     done: AtomicU64,
     /// Whether a proposal has failed because a disk is full.
     is_disk_full: AtomicBool,
-    tracks: Arc<Tracks>,
+    commit_times: Arc<CommitTimes>,
 }
 
 /// The running clients.
 pub(super) struct Load {
     shared: Arc<Shared>,
     clients: JoinSet<()>,
-    pub tracks: Arc<Tracks>,
+    pub commit_times: Arc<CommitTimes>,
 }
 
 impl Load {
@@ -93,7 +93,7 @@ impl Load {
                 errors: BTreeMap::new(),
             })
         };
-        let tracks = Arc::new(Tracks::new(plan.groups));
+        let commit_times = Arc::new(CommitTimes::new(plan.groups));
         let shared = Arc::new(Shared {
             kind,
             phase: AtomicU8::new(Phase::WarmUp as u8),
@@ -103,7 +103,7 @@ impl Load {
             buckets: (0..RESULT_BUCKETS).map(|_| bucket()).collect(),
             done: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
-            tracks: Arc::clone(&tracks),
+            commit_times: Arc::clone(&commit_times),
         });
         let mut clients = JoinSet::new();
         for (index, (groups, window)) in assign_clients(plan).into_iter().enumerate() {
@@ -120,22 +120,22 @@ impl Load {
         Self {
             shared,
             clients,
-            tracks,
+            commit_times,
         }
     }
 
-    fn set(&self, phase: Phase) {
+    fn set_phase(&self, phase: Phase) {
         self.shared.phase.store(phase as u8, Ordering::Relaxed);
     }
 
     /// Ends the warm-up, and starts recording latencies.
-    pub fn measure(&self) {
-        self.set(Phase::Measure);
+    pub fn start_measuring(&self) {
+        self.set_phase(Phase::Measure);
     }
 
     /// Stops the clients from starting new operations.
     pub fn stop(&self) {
-        self.set(Phase::Stop);
+        self.set_phase(Phase::Stop);
     }
 
     /// Waits until `done` operations have completed. Fails if a node's disk is full.
@@ -155,7 +155,7 @@ impl Load {
         let mut measurement = Measurement {
             latency: new_histogram(),
             errors: BTreeMap::new(),
-            tracks: self.tracks,
+            commit_times: self.commit_times,
             done: self.shared.done.load(Ordering::Relaxed),
         };
         for bucket in &self.shared.buckets {
@@ -321,7 +321,8 @@ impl Shared {
     fn record(&self, bucket: usize, operation: &Operation) {
         let end = Instant::now();
         self.done.fetch_add(1, Ordering::Relaxed);
-        self.tracks.record(operation.group, operation.leader, end);
+        self.commit_times
+            .record_commit(operation.group, operation.leader, end);
         if self.is_in(Phase::Measure) {
             let nanos = (end - operation.started_at).as_nanos();
             self.buckets[bucket].lock().latency += u64::try_from(nanos).unwrap_or(u64::MAX); // the histogram resizes itself

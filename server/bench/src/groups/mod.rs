@@ -66,7 +66,7 @@ pub(super) struct Plan {
     /// The function that issues the nodes' certificates, if they use TLS.
     tls: Option<Issuer>,
     /// A lock that is held while a node opens its data directory.
-    opening: Arc<Mutex<()>>,
+    opening_lock: Arc<Mutex<()>>,
 }
 
 /// Runs one workload. Returns its JSON report, and a one-line summary. If `interruption` completes first (after a signal or the time
@@ -92,7 +92,7 @@ pub(super) async fn run(
         entries: args.entries,
         shards: args.shards,
         tls: args.tls.then_some(issuer),
-        opening: Arc::default(),
+        opening_lock: Arc::default(),
     };
     let mut fields = Fields::new();
     put(&mut fields, "workload", &workload.name());
@@ -118,8 +118,10 @@ pub(super) async fn run(
     }
     let measured = async {
         match workload {
-            GroupsWorkload::Replicate => load(Kind::Propose, &plan, &work, &mut fields).await,
-            GroupsWorkload::Read => load(Kind::Read, &plan, &work, &mut fields).await,
+            GroupsWorkload::Replicate => {
+                measure_load(Kind::Propose, &plan, &work, &mut fields).await
+            }
+            GroupsWorkload::Read => measure_load(Kind::Read, &plan, &work, &mut fields).await,
             GroupsWorkload::Idle => idle(&plan, &work, &mut fields).await,
             GroupsWorkload::Failover => failover(&plan, &work, &mut fields).await,
             GroupsWorkload::Restart => restart(&plan, &work, &mut fields).await,
@@ -127,7 +129,7 @@ pub(super) async fn run(
     };
     // An interruption waits until no node is opening its data directory. The opening runs in a thread that cannot be cancelled, and
     // would create the directory again after the cleanup has removed it.
-    let interrupted = async { (interruption.await, plan.opening.lock().await) };
+    let interrupted = async { (interruption.await, plan.opening_lock.lock().await) };
     let mut summary = tokio::select! {
         summary = measured => summary?,
         (error, _) = interrupted => return Err(error),
@@ -162,20 +164,20 @@ fn put_mebibytes(fields: &mut Fields, name: &str, kib: u64) {
 }
 
 /// Adds the durations of the startup phases, and the memory in use before any group existed, to the report.
-fn record_setup(fields: &mut Fields, setup: &Setup) {
+fn put_setup(fields: &mut Fields, setup: &Setup) {
     put_mebibytes(fields, "rss_hosts_open_mib", setup.resident_kib);
     put_seconds(
         fields,
         "setup_s",
-        setup.opened + setup.started + setup.elected,
+        setup.open_time + setup.start_time + setup.election_time,
     );
-    put_seconds(fields, "setup_open_s", setup.opened);
-    put_seconds(fields, "setup_start_replicas_s", setup.started);
-    put_seconds(fields, "setup_elections_s", setup.elected);
+    put_seconds(fields, "setup_open_s", setup.open_time);
+    put_seconds(fields, "setup_start_replicas_s", setup.start_time);
+    put_seconds(fields, "setup_elections_s", setup.election_time);
 }
 
 /// Measures proposals or reads in a closed loop, which keeps a fixed number of operations in flight.
-async fn load(
+async fn measure_load(
     kind: Kind,
     plan: &Plan,
     work: &WorkDir,
@@ -187,7 +189,7 @@ async fn load(
     let load = Load::start(&cluster, kind, plan);
     sleep(plan.warmup).await;
     let begin = Sample::take(work.path(), cluster.syncs());
-    load.measure();
+    load.start_measuring();
     sleep(plan.seconds).await;
     load.stop();
     let end = Sample::take(work.path(), cluster.syncs());
@@ -213,16 +215,16 @@ async fn load(
     }
     let latency = Latency::of(&measurement.latency);
     put(fields, "latency_us", &latency);
-    window.record(fields);
+    window.add_to_report(fields);
     put_mebibytes(fields, "rss_mib", resident_kib());
     put(fields, "errors", &measurement.errors);
     put(fields, "leaders_before", &leaders_before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
-    record_setup(fields, &setup);
+    put_setup(fields, &setup);
     cluster.shut_down().await;
     Ok(format!(
         "{per_s:.0} {what}/s; latency p50 {:.0} µs, p99 {:.0} µs; {:.1} µs of processor time each{batching}",
-        latency.p50.0, latency.p99.0, window.cpu_us_each
+        latency.p50.0, latency.p99.0, window.cpu_us_per_op
     ))
 }
 
@@ -244,20 +246,20 @@ async fn idle(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<String
     put(
         fields,
         "loopback_bytes_per_s",
-        &Figure(window.loopback_per_s),
+        &Figure(window.loopback_bytes_per_s),
     );
     put_mebibytes(fields, "rss_mib", resident);
     put(fields, "replicas", &(plan.groups as usize * cluster::NODES));
     put_seconds(fields, "settle_s", plan.warmup);
     put(fields, "rss_per_group_kib", &Figure(kib_per_group));
     put(fields, "leaders_after", &cluster.leaders_by_node());
-    window.record(fields);
-    record_setup(fields, &setup);
+    window.add_to_report(fields);
+    put_setup(fields, &setup);
     cluster.shut_down().await;
     Ok(format!(
         "{:.2} % of one core, {:.0} bytes/s over the network, {:.0} MiB, {kib_per_group:.1} KiB a group over its three replicas",
         window.cpu_percent,
-        window.loopback_per_s,
+        window.loopback_bytes_per_s,
         count_f64(resident) / 1024.0,
     ))
 }
@@ -299,15 +301,14 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     };
     let load = Load::start(&cluster, Kind::Propose, &plan_for_all_groups);
     sleep(plan.warmup).await;
-    load.measure();
+    load.start_measuring();
     sleep(Duration::from_secs(1)).await;
     // By default, the node that leads group 1 is killed.
     let victim = plan.victim.or(cluster.leader(1)).unwrap_or_default();
+    // An affected group is one that the killed node leads.
     let affected_groups = (1..=plan.groups).filter(|&group| cluster.leader(group) == Some(victim));
     let affected_groups: Vec<u32> = affected_groups.collect();
-    // `tracks` times the commits of each group from the kill on. `first` returns the time until a group's first commit at another
-    // node, and `gap` returns the longest time between two of its commits.
-    let killed_at = load.tracks.begin(victim);
+    let killed_at = load.commit_times.record_kill(victim);
     let closing = tokio::spawn({
         let cluster = Arc::clone(&cluster);
         async move {
@@ -315,14 +316,14 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
             killed_at.elapsed()
         }
     });
-    let (mut leaderless, mut elections) = (affected_groups.clone(), Vec::new());
+    let (mut leaderless, mut election_times) = (affected_groups.clone(), Vec::new());
     loop {
         let has_recovered = affected_groups
             .iter()
-            .all(|&group| load.tracks.first(group).is_some());
+            .all(|&group| load.commit_times.recovery_time(group).is_some());
         leaderless.retain(|&group| cluster.leader(group).is_none());
         // Each group that has elected a leader since the last poll adds one election time.
-        elections.resize(
+        election_times.resize(
             affected_groups.len() - leaderless.len(),
             killed_at.elapsed(),
         );
@@ -331,42 +332,46 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
         }
         sleep(POLL_PERIOD).await;
     }
-    let recovered = killed_at.elapsed();
+    let all_recovered_after = killed_at.elapsed();
     sleep(Duration::from_secs(1)).await;
-    load.tracks.end();
+    load.commit_times.end();
     load.stop();
     let measurement = load.finish().await;
-    let closed = closing.await.map_or(f64::NAN, |time| time.as_secs_f64());
-    put(fields, "host_close_ms", &Figure(closed * 1e3));
-    put(fields, "new_leader_ms", &Quantiles::of(elections));
-    let tracks = &measurement.tracks;
-    // An affected group is one that the killed node led. `outages` has the time until each such group committed again.
-    let outages: Vec<Duration> = affected_groups
+    let close_s = closing.await.map_or(f64::NAN, |time| time.as_secs_f64());
+    put(fields, "host_close_ms", &Figure(close_s * 1e3));
+    put(fields, "new_leader_ms", &Quantiles::of(election_times));
+    let commit_times = &measurement.commit_times;
+    let recovery_times: Vec<Duration> = affected_groups
         .iter()
-        .filter_map(|&group| tracks.first(group))
+        .filter_map(|&group| commit_times.recovery_time(group))
         .collect();
+    // The closure summarises each group's longest time between two commits, over the affected or over the other groups.
     let gaps = |is_affected: bool| {
         let groups = (1..=plan.groups)
             .filter(|group| affected_groups.binary_search(group).is_ok() == is_affected);
-        Quantiles::of(groups.map(|group| tracks.gap(group)).collect())
+        Quantiles::of(
+            groups
+                .map(|group| commit_times.longest_gap(group))
+                .collect(),
+        )
     };
     put(fields, "affected_groups", &affected_groups.len());
-    let unrecovered = affected_groups.len() - outages.len();
+    let unrecovered = affected_groups.len() - recovery_times.len();
     put(fields, "unrecovered_groups", &unrecovered);
-    let (outages, others) = (Quantiles::of(outages), gaps(false));
-    put(fields, "recovery_ms", &outages);
+    let (recovery_times, unaffected_gaps) = (Quantiles::of(recovery_times), gaps(false));
+    put(fields, "recovery_ms", &recovery_times);
     put(fields, "affected_commit_gap_ms", &gaps(true));
-    put(fields, "unaffected_commit_gap_ms", &others);
+    put(fields, "unaffected_commit_gap_ms", &unaffected_gaps);
     put(
         fields,
         "all_recovered_ms",
-        &Figure(recovered.as_secs_f64() * 1e3),
+        &Figure(all_recovered_after.as_secs_f64() * 1e3),
     );
     put(fields, "inflight_used", &plan_for_all_groups.inflight);
     put(fields, "errors", &measurement.errors);
     put(fields, "leaders_before", &leaders_before);
     put(fields, "leaders_after", &cluster.leaders_by_node());
-    record_setup(fields, &setup);
+    put_setup(fields, &setup);
     cluster.shut_down().await;
     if unrecovered > 0 {
         let seconds = RECOVERY_TIMEOUT.as_secs();
@@ -376,9 +381,9 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
     Ok(format!(
         "{} groups lost their leader, and committed again after {:.0} ms (p50), {:.0} ms (p99); the others paused for {:.0} ms (p99)",
         affected_groups.len(),
-        outages.p50.0,
-        outages.p99.0,
-        others.p99.0
+        recovery_times.p50.0,
+        recovery_times.p99.0,
+        unaffected_gaps.p99.0
     ))
 }
 
@@ -403,19 +408,19 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     let begin = Instant::now();
     let (cluster, setup) = Cluster::start(work.path(), plan).await?;
     let cluster = Arc::new(cluster);
-    // The probe commits one entry in each group, and returns the time until each commit.
-    let ready = cluster.probe(plan.payload, begin).await?;
+    // `ready_times` has the time from the restart until each group's commit.
+    let ready_times = cluster.commit_in_each_group(plan.payload, begin).await?;
     let ready_time = begin.elapsed();
     let after = Sample::take(work.path(), cluster.syncs());
-    after.since(&start_sample, 0.0).record(fields);
-    let recovered = cluster.entries();
+    after.since(&start_sample, 0.0).add_to_report(fields);
+    let recovered_entries = cluster.entries();
     put_seconds(fields, "ready_s", ready_time);
-    put_seconds(fields, "hosts_open_s", setup.opened);
-    put_seconds(fields, "replicas_started_s", setup.started);
-    put_seconds(fields, "leaders_s", setup.elected);
-    put(fields, "group_ready_ms", &Quantiles::of(ready));
+    put_seconds(fields, "hosts_open_s", setup.open_time);
+    put_seconds(fields, "replicas_started_s", setup.start_time);
+    put_seconds(fields, "leaders_s", setup.election_time);
+    put(fields, "group_ready_ms", &Quantiles::of(ready_times));
     put(fields, "entries_written", &measurement.done);
-    put(fields, "entries_recovered", &recovered);
+    put(fields, "entries_recovered", &recovered_entries);
     put(fields, "write_errors", &measurement.errors);
     put(fields, "leaders_by_host", &cluster.leaders_by_node());
     put(fields, "log_files", &files);
@@ -423,16 +428,16 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     put(fields, "log_bytes_allocated", &allocated);
     put_mebibytes(fields, "rss_mib", resident_kib());
     cluster.shut_down().await;
-    if recovered < measurement.done {
+    if recovered_entries < measurement.done {
         return Err(BenchError::Wrong {
             what: "entries",
-            wrong: measurement.done - recovered,
+            wrong: measurement.done - recovered_entries,
             of: measurement.done,
         });
     }
     let groups = plan.groups;
     Ok(format!(
-        "{groups} groups committed again {:.3} s after the start, with {recovered} entries",
+        "{groups} groups committed again {:.3} s after the start, with {recovered_entries} entries",
         ready_time.as_secs_f64()
     ))
 }

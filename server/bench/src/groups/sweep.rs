@@ -14,7 +14,8 @@ use super::super::work_dir::WorkDir;
 use super::super::{BenchError, Stop, stored};
 use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
-/// A column of the table: its title, the JSON pointer to its value in a run's report, and a divisor for the unit.
+/// A column of the table: its title, the JSON pointer to its value in a run's report, and the divisor that converts that value to the
+/// column's unit.
 type Column = (&'static str, &'static str, f64);
 
 /// The reports of a sweep, ordered by the number of groups and then by the operations in flight.
@@ -123,7 +124,8 @@ impl Cells {
                 ["/config/groups", "/config/inflight"].map(|pointer| number(run, pointer, 1.0));
             let parameters = parameters.map(|number| format!("{number:.0}"));
             let figures = self.columns().iter();
-            let figures = figures.map(|(_, pointer, unit)| readable(number(run, pointer, *unit)));
+            let figures =
+                figures.map(|(_, pointer, divisor)| readable(number(run, pointer, *divisor)));
             table.add_row(parameters.into_iter().chain(figures));
         }
         table.to_string()
@@ -141,29 +143,41 @@ impl Cells {
             all.dedup();
             all
         };
-        let (groups, inflight) = ("/config/groups", "/config/inflight");
-        // `x_pointer` is the JSON pointer to the x-value, and `curve_pointer` the pointer to the value that selects a curve.
-        let (axis, x_pointer, curve_pointer, unit) = if distinct_values(inflight).len() > 1 {
-            (Axis("operations in flight"), inflight, groups, "groups")
-        } else {
-            (Axis("groups"), groups, inflight, "in flight")
-        };
+        let (groups_pointer, inflight_pointer) = ("/config/groups", "/config/inflight");
+        // One parameter (`x_pointer`) is the x-value. Each value of the other parameter (`curve_pointer`) gets its own curve.
+        let (axis, x_pointer, curve_pointer, curve_label) =
+            if distinct_values(inflight_pointer).len() > 1 {
+                (
+                    Axis("operations in flight"),
+                    inflight_pointer,
+                    groups_pointer,
+                    "groups",
+                )
+            } else {
+                (
+                    Axis("groups"),
+                    groups_pointer,
+                    inflight_pointer,
+                    "in flight",
+                )
+            };
         let curve_values = distinct_values(curve_pointer);
-        let curve = |value: &f64, (_, pointer, scale): &Column| {
+        let curve = |value: &f64, (_, pointer, divisor): &Column| {
             let runs = self.runs.iter();
             // The values are whole numbers, so this is a test for equality.
             let runs = runs.filter(|run| (number(run, curve_pointer, 1.0) - value).abs() < 0.5);
             let points =
-                runs.map(|run| (number(run, x_pointer, 1.0), number(run, pointer, *scale)));
+                runs.map(|run| (number(run, x_pointer, 1.0), number(run, pointer, *divisor)));
             Curve {
-                name: format!("{value:.0} {unit}"),
+                name: format!("{value:.0} {curve_label}"),
                 // A logarithmic axis can show only positive values.
-                points: points.filter(|point| point.1 > 0.0).collect(),
+                points: points.filter(|(_, y)| *y > 0.0).collect(),
             }
         };
         let charts = self.columns().iter().map(|column| {
             let curves = curve_values.iter().map(|value| curve(value, column));
-            (column.0, curves.collect())
+            let (title, ..) = *column;
+            (title, curves.collect())
         });
         let title = format!("multiraft bench {}", self.workload.name());
         let table = self.table();
@@ -171,10 +185,10 @@ impl Cells {
     }
 }
 
-/// Returns the number at this JSON pointer divided by `unit`, or NaN if it is missing.
-fn number(run: &Value, pointer: &str, unit: f64) -> f64 {
+/// Returns the number at this JSON pointer divided by `divisor`, or NaN if it is missing.
+fn number(run: &Value, pointer: &str, divisor: f64) -> f64 {
     let found = run.pointer(pointer).and_then(Value::as_f64);
-    found.map_or(f64::NAN, |number| number / unit)
+    found.map_or(f64::NAN, |number| number / divisor)
 }
 
 /// Formats a number with about three significant digits. NaN becomes an empty string.

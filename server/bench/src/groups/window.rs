@@ -18,14 +18,14 @@ pub(super) struct Sample {
     pub at: Instant,
     /// The CPU time, disk writes and syncs so far.
     spent: Counters,
-    /// The bytes and packets that the loopback interface has received, including those of other programs.
+    /// The pair `[bytes, packets]` that the loopback interface has received, including the traffic of other programs.
     loopback: [u64; 2],
-    /// The user and system time of this process, in clock ticks.
+    /// The pair `[user time, system time]` of this process, in clock ticks.
     own_ticks: [u64; 2],
     /// The clock ticks of all cores: user, nice, system, idle, I/O wait, interrupts, soft interrupts, steal.
     machine_ticks: [u64; 8],
     /// The context switches of this process.
-    switches: u64,
+    context_switches: u64,
 }
 
 /// The differences between two samples, and the rates that follow from them.
@@ -38,13 +38,16 @@ pub(super) struct Window {
     /// The CPU use of this process. 100 means one whole core.
     pub cpu_percent: f64,
     /// The CPU time for each operation, in microseconds.
-    pub cpu_us_each: f64,
+    pub cpu_us_per_op: f64,
     /// The bytes per second that the loopback interface has received.
-    pub loopback_per_s: f64,
-    // The remaining fields are the increases of the counters in `Sample`. `packets` counts those of the loopback interface.
-    switches: f64,
-    packets: f64,
+    pub loopback_bytes_per_s: f64,
+    /// The context switches of this process in the window.
+    context_switches: f64,
+    /// The packets that the loopback interface has received in the window.
+    loopback_packets: f64,
+    /// The increase of `Sample::own_ticks`.
     own_ticks: [f64; 2],
+    /// The increase of `Sample::machine_ticks`.
     machine_ticks: [f64; 8],
 }
 
@@ -54,11 +57,11 @@ impl Sample {
         Self {
             at: Instant::now(),
             spent: Counters::now(dir, syncs),
-            loopback: counters("/proc/self/net/dev", " lo:", 0),
+            loopback: proc_numbers("/proc/self/net/dev", " lo:", 0),
             // The user and system times are the 12th and 13th fields after the process's name.
-            own_ticks: counters("/proc/self/stat", ")", 11),
-            machine_ticks: counters("/proc/stat", "cpu ", 0),
-            switches: switches(),
+            own_ticks: proc_numbers("/proc/self/stat", ")", 11),
+            machine_ticks: proc_numbers("/proc/stat", "cpu ", 0),
+            context_switches: context_switches(),
         }
     }
 
@@ -66,17 +69,20 @@ impl Sample {
     pub fn since(&self, before: &Self, ops: f64) -> Window {
         let seconds = (self.at - before.at).as_secs_f64();
         let spent = self.spent.since(&before.spent);
-        let [loopback, packets] = increase(before.loopback, self.loopback);
+        let [loopback_bytes, loopback_packets] = increase(before.loopback, self.loopback);
         Window {
             seconds,
             ops,
-            packets,
+            loopback_packets,
             own_ticks: increase(before.own_ticks, self.own_ticks),
             machine_ticks: increase(before.machine_ticks, self.machine_ticks),
             cpu_percent: spent.cpu_s / seconds * 100.0,
-            cpu_us_each: spent.cpu_s / ops * 1e6,
-            loopback_per_s: loopback / seconds,
-            switches: count_f64(self.switches.saturating_sub(before.switches)),
+            cpu_us_per_op: spent.cpu_s / ops * 1e6,
+            loopback_bytes_per_s: loopback_bytes / seconds,
+            context_switches: count_f64(
+                self.context_switches
+                    .saturating_sub(before.context_switches),
+            ),
             spent,
         }
     }
@@ -88,7 +94,7 @@ impl Window {
     }
 
     /// Adds the CPU times of this process, and the load of the whole machine, to a run's JSON report.
-    fn record_cpu(&self, fields: &mut Fields) {
+    fn add_cpu_to_report(&self, fields: &mut Fields) {
         let [user, system] = self.own_ticks;
         put(fields, "cpu_user_s", &Figure(user / TICKS_PER_S));
         put(fields, "cpu_sys_s", &Figure(system / TICKS_PER_S));
@@ -105,7 +111,7 @@ impl Window {
     }
 
     /// Adds the window's results to a run's JSON report.
-    pub fn record(&self, fields: &mut Fields) {
+    pub fn add_to_report(&self, fields: &mut Fields) {
         let written = count_f64(self.spent.write_bytes);
         put(fields, "window_s", &Figure(self.seconds));
         put(fields, "fsyncs", &self.spent.syncs);
@@ -114,22 +120,23 @@ impl Window {
         put(fields, "max_rss_mib", &Figure(max_rss_mib()));
         put(fields, "fsync_source", &"the logs' own counters");
         put(fields, "device_flushes", &self.spent.device_flushes);
-        let packets = |per: f64| Figure(self.packets / per);
-        put(fields, "loopback_packets_per_s", &packets(self.seconds));
-        self.record_cpu(fields);
+        let packets_per = |divisor: f64| Figure(self.loopback_packets / divisor);
+        put(fields, "loopback_packets_per_s", &packets_per(self.seconds));
+        self.add_cpu_to_report(fields);
         if self.ops > 0.0 {
-            put(fields, "loopback_packets_per_op", &packets(self.ops));
+            put(fields, "loopback_packets_per_op", &packets_per(self.ops));
             let syncs = count_f64(self.spent.syncs) / self.ops;
             put(fields, "fsyncs_per_op", &Figure(syncs));
-            put(fields, "cpu_s_per_million", &Figure(self.cpu_us_each));
-            let switches = self.switches / self.ops;
-            put(fields, "context_switches_per_op", &Figure(switches));
+            // Microseconds for each operation equal seconds for a million operations.
+            put(fields, "cpu_s_per_million", &Figure(self.cpu_us_per_op));
+            let context_switches = self.context_switches / self.ops;
+            put(fields, "context_switches_per_op", &Figure(context_switches));
             put(
                 fields,
                 "disk_bytes_written_per_op",
                 &Figure(written / self.ops),
             );
-            let loopback = self.loopback_per_s * self.seconds / self.ops;
+            let loopback = self.loopback_bytes_per_s * self.seconds / self.ops;
             put(fields, "loopback_bytes_per_op", &Figure(loopback));
         }
     }
@@ -140,7 +147,7 @@ pub(super) fn resident_kib() -> u64 {
 }
 
 /// Reads `N` numbers from a file in `/proc`, starting `skipped` words after the last occurrence of `label`. A missing number is zero.
-fn counters<const N: usize>(path: &str, label: &str, skipped: usize) -> [u64; N] {
+fn proc_numbers<const N: usize>(path: &str, label: &str, skipped: usize) -> [u64; N] {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let (_, rest) = text.rsplit_once(label).unwrap_or_default();
     let mut words = rest.split_whitespace().skip(skipped);
@@ -152,7 +159,7 @@ fn increase<const N: usize>(before: [u64; N], after: [u64; N]) -> [f64; N] {
 }
 
 /// Returns the total number of context switches of this process's threads.
-fn switches() -> u64 {
+fn context_switches() -> u64 {
     let tasks = std::fs::read_dir("/proc/self/task").into_iter().flatten();
     let switches_of_thread = |status: &str| {
         let names = ["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"];

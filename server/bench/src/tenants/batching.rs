@@ -31,18 +31,17 @@ impl LogCounters {
     ///
     /// A node is left out if `before` lacks it, or if its counters have decreased, which indicates a restart.
     pub fn entries_per_fsync(&self, before: &Self) -> Option<Figure> {
-        let growth = self.0.iter().filter_map(|(id, now)| {
-            let earlier = before.0.get(id)?;
-            now.0
-                .checked_sub(earlier.0)
-                .zip(now.1.checked_sub(earlier.1))
+        let growth = self.0.iter().filter_map(|(id, &(entries, fsyncs))| {
+            let &(entries_before, fsyncs_before) = before.0.get(id)?;
+            let new_entries = entries.checked_sub(entries_before)?;
+            let new_fsyncs = fsyncs.checked_sub(fsyncs_before)?;
+            Some((new_entries, new_fsyncs))
         });
-        let (entries, fsyncs) = growth.fold((0.0, 0.0), |sum, node_growth| {
-            (
-                sum.0 + count_f64(node_growth.0),
-                sum.1 + count_f64(node_growth.1),
-            )
-        });
+        let (mut entries, mut fsyncs) = (0.0_f64, 0.0_f64);
+        for (new_entries, new_fsyncs) in growth {
+            entries += count_f64(new_entries);
+            fsyncs += count_f64(new_fsyncs);
+        }
         (fsyncs > 0.0).then_some(Figure(entries / fsyncs))
     }
 }

@@ -1,4 +1,6 @@
 //! Simulates one tenant of `multiraft bench tenants`. A tenant is a Kubernetes control plane with its connections, objects and calls.
+//!
+//! An *object* is one key, and belongs to one *kind* (a Kubernetes resource kind). Object `i` has the kind `i % --kinds`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -71,7 +73,8 @@ pub(super) struct Tenant {
     options: Options,
     /// A counter that selects the endpoint of the next connection, round-robin.
     next_endpoint: AtomicUsize,
-    /// The revision that was current at the previous compaction. The next compaction discards the history before it.
+    /// The revision that was current at the previous `Call::Compact`, or 0 before the first. The next compaction discards the history
+    /// before that revision.
     next_compaction_revision: AtomicI64,
 }
 
@@ -104,23 +107,24 @@ impl Tenant {
             group,
             options,
         };
-        for _ in 0..if tenant.args.client_per_kind {
+        let connection_count = if tenant.args.client_per_kind {
             tenant.args.kinds
         } else {
             1
-        } {
+        };
+        for _ in 0..connection_count {
             let client = tenant.connect().await;
             tenant.clients.push(Mutex::new(client?));
         }
         tenant
             .load_objects()
             .await
-            .map_err(|status| tenant.refusal(&status))?;
+            .map_err(|status| tenant.bench_error(&status))?;
         Ok(Arc::new(tenant))
     }
 
     /// Converts a failed call into an error of the benchmark.
-    pub fn refusal(&self, status: &Status) -> Error {
+    pub fn bench_error(&self, status: &Status) -> Error {
         Error::refused(WHAT, self.describe(status))
     }
 
@@ -182,7 +186,7 @@ impl Tenant {
     }
 
     /// Returns a put of a random value. The value starts with `scheduled_at`, from which a watcher computes the event's latency.
-    fn put(&self, object: usize, scheduled_at: Instant) -> RequestOp {
+    fn put_operation(&self, object: usize, scheduled_at: Instant) -> RequestOp {
         let mut value = vec![0; self.args.value_size as usize];
         rand::rng().fill_bytes(&mut value);
         let nanos = u64::try_from((scheduled_at - self.time_origin).as_nanos()).unwrap_or(u64::MAX);
@@ -196,7 +200,7 @@ impl Tenant {
         RequestOp { request }
     }
 
-    fn get(&self, object: usize) -> RangeRequest {
+    fn get_request(&self, object: usize) -> RangeRequest {
         RangeRequest {
             key: self.key(object),
             ..RangeRequest::default()
@@ -214,7 +218,7 @@ impl Tenant {
             let txn = TxnRequest {
                 success: objects
                     .clone()
-                    .map(|object| self.put(object, Instant::now()))
+                    .map(|object| self.put_operation(object, Instant::now()))
                     .collect(),
                 ..TxnRequest::default()
             };
@@ -258,16 +262,16 @@ impl Tenant {
             Call::Compact => self.args.compact_every.into(),
         };
         let (mut scheduled_at, mut calls) = (Instant::now(), JoinSet::new());
-        // Each pause is the mean pause times `pause_factor`. Compactions are periodic after a random first pause. The other calls
-        // are a Poisson process, whose pauses are exponentially distributed.
-        let mut pause_factor: f64 = rand::random();
+        // Each pause is the mean pause times a factor. Compactions have a random factor first, and are periodic afterwards. The other
+        // calls are a Poisson process, whose pauses are exponentially distributed.
+        let mut compaction_factor: f64 = rand::random();
         loop {
-            if call != Call::Compact {
-                pause_factor = -(1.0 - rand::random::<f64>()).ln();
-            }
-            match Duration::try_from_secs_f64(
-                mean_pause_s * std::mem::replace(&mut pause_factor, 1.0),
-            ) {
+            let pause_factor = if call == Call::Compact {
+                std::mem::replace(&mut compaction_factor, 1.0)
+            } else {
+                -(1.0 - rand::random::<f64>()).ln()
+            };
+            match Duration::try_from_secs_f64(mean_pause_s * pause_factor) {
                 Ok(pause) if scheduled_at + pause < end => scheduled_at += pause,
                 // The next call would start after `end`, or the pause is infinite because this type of call is disabled.
                 Ok(_) | Err(_) => break,
@@ -275,13 +279,13 @@ impl Tenant {
             sleep_until(scheduled_at).await;
             // Finished tasks are removed, so that the set does not keep growing.
             while calls.try_join_next().is_some() {}
-            calls.spawn(Arc::clone(&self).attempt(call, scheduled_at));
+            calls.spawn(Arc::clone(&self).call_and_record(call, scheduled_at));
         }
         calls.join_all().await;
     }
 
     /// Makes one call on a random object, and records its latency or its failure.
-    async fn attempt(self: Arc<Self>, call: Call, scheduled_at: Instant) {
+    async fn call_and_record(self: Arc<Self>, call: Call, scheduled_at: Instant) {
         let object = rand::random_range(0..self.objects.len());
         let done = timeout(CALL_TIMEOUT, self.call(call, object, scheduled_at)).await;
         match done.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response in 10 s"))) {
@@ -310,11 +314,13 @@ impl Tenant {
                 }
                 return Ok(());
             }
-            Call::Read => (self.get(object), 1),
+            Call::Read => (self.get_request(object), 1),
             Call::List => {
+                let (key, _) = self.range_of_kind(0);
+                let (_, range_end) = self.range_of_kind(self.args.kinds as usize - 1);
                 let all = RangeRequest {
-                    key: self.range_of_kind(0).0,
-                    range_end: self.range_of_kind(self.args.kinds as usize - 1).1,
+                    key,
+                    range_end,
                     ..RangeRequest::default()
                 };
                 (all, self.objects.len())
@@ -343,9 +349,9 @@ impl Tenant {
                     target_union: Some(TargetUnion::ModRevision(written.load(Relaxed))),
                     ..Compare::default()
                 }],
-                success: vec![self.put(object, scheduled_at)],
+                success: vec![self.put_operation(object, scheduled_at)],
                 failure: vec![RequestOp {
-                    request: Some(request_op::Request::RequestRange(self.get(object))),
+                    request: Some(request_op::Request::RequestRange(self.get_request(object))),
                 }],
             };
             let mut response = client

@@ -44,7 +44,7 @@ pub(super) async fn start(tenant: &Arc<Tenant>, tasks: &mut JoinSet<()>) -> Resu
         let stream = watches
             .open()
             .await
-            .map_err(|status| tenant.refusal(&status))?;
+            .map_err(|status| tenant.bench_error(&status))?;
         tasks.spawn(watches.run(stream));
     }
     Ok(())
