@@ -9,11 +9,15 @@
 //! 3. A node with the first history returns, and accepts the new records as updates.
 //! 4. That node serves one tenant's data to another, or deletes that data when the other tenant's group is permanently deleted.
 //!
-//! Each leader therefore tags its revisions with a random number, its *tenure*. The directory has a group record for itself, which
-//! lists the first revision of each tenure. Two copies have the same history if they agree on the tenure of their last common
-//! revision, as in Raft's log matching (Raft §5.3). The term cannot serve as the tag, because terms also repeat after a rollback.
+//! Each leader therefore tags its revisions with a random *tenure id*. A *tenure* is a sequence of revisions with the same id. Two
+//! copies have the same history if they agree on the tenure id of their last common revision, as in Raft's log matching (Raft §5.3).
+//! The term cannot serve as the tag, because terms also repeat after a rollback.
 //!
-//! Earlier releases drop the tenure fields. An unknown tenure is 0, and never counts as a divergence.
+//! Two records hold the ids:
+//! - The cluster record has the id of the newest tenure.
+//! - The *directory's own record* (the group record of the directory itself) lists the id and the first revision of each tenure.
+//!
+//! Earlier releases drop these fields. An unknown id is 0, and never counts as a divergence.
 //!
 //! Each recovery from a lost quorum starts a new *generation* of the directory, with a new group id and a new group record.
 
@@ -24,7 +28,7 @@ use crate::{Catalog, directory_group};
 /// The maximum number of tenures in a record. A leader that changes no record adds no tenure.
 const MAX_TENURES: usize = 256;
 
-/// Returns the tenure that wrote a revision, from the directory's own record. Returns 0 if it is unknown.
+/// Returns the tenure id of a revision, from the directory's own record. Returns 0 if it is unknown.
 fn tenure_at(directory: Option<&GroupRecord>, revision: u64) -> u64 {
     let mut tenures = directory.into_iter().flat_map(|group| &group.tenures);
     let tenure = tenures.rfind(|tenure| tenure.first_revision <= revision);
@@ -44,36 +48,37 @@ pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     if !is_new_tenure {
         return;
     }
-    let (Some(old), Some(first)) = (catalog.directory(), batches.first_mut()) else {
+    let (Some(directory), Some(first_batch)) = (catalog.directory(), batches.first_mut()) else {
         return;
     };
     // `since` is the revision that precedes a batch.
-    let first_revision = first.since + 1;
-    let mut tenures = old.tenures.clone();
+    let first_revision = first_batch.since + 1;
+    let mut tenures = directory.tenures.clone();
     tenures.push(Tenure { id, first_revision });
     tenures.drain(..tenures.len().saturating_sub(MAX_TENURES));
-    if first
+    // The first batch gets the directory's own record, unless it changes that record already.
+    if first_batch
         .groups
         .iter()
-        .all(|group| group.group_id != old.group_id)
+        .all(|group| group.group_id != directory.group_id)
     {
-        first.groups.push(GroupRecord {
+        first_batch.groups.push(GroupRecord {
             revision: first_revision,
-            ..old.clone()
+            ..directory.clone()
         });
     }
     for batch in batches {
         batch.cluster.get_or_insert_default().tenure = id;
         let mut groups = batch.groups.iter_mut();
-        if let Some(new) = groups.find(|group| group.group_id == old.group_id) {
-            new.tenures.clone_from(&tenures);
+        if let Some(record) = groups.find(|group| group.group_id == directory.group_id) {
+            record.tenures.clone_from(&tenures);
         }
     }
 }
 
 impl Catalog {
-    /// Whether another node's `copy` diverges from this catalog. Returns false if the copy is ahead or of another generation,
-    /// because such a copy cannot be checked.
+    /// Whether another node's catalog diverges from this one, judging only by its cluster record, `copy`. Returns false if that
+    /// catalog is ahead or of another generation, because it then cannot be checked.
     #[doc(hidden)]
     pub fn contradicts_copy(&self, copy: &ClusterRecord) -> bool {
         self.cluster().is_some_and(|own| {
@@ -83,7 +88,8 @@ impl Catalog {
         })
     }
 
-    /// Whether `records`, which another node has sent, belong to the same directory as this catalog, but to a divergent history.
+    /// Whether `records`, an update that another node has sent, belong to the same directory as this catalog, but to a divergent
+    /// history. Unlike `Self::contradicts_copy`, this method can check a sender that is ahead or of another generation.
     #[doc(hidden)]
     pub fn contradicts(&self, records: &Records) -> bool {
         let (Some(own), Some(other)) = (self.cluster(), &records.cluster) else {
@@ -93,16 +99,20 @@ impl Catalog {
             return false;
         }
         // The comparison uses the older of the two generations.
-        let id = directory_group(own.generation.min(other.generation));
-        let Some(theirs) = records.groups.iter().find(|group| group.group_id == id) else {
-            // A new tenure always changes the directory's own record. The records lack it, so they all have one tenure. They can be
-            // checked only if their range of revisions includes this catalog's revision.
+        let directory_group_id = directory_group(own.generation.min(other.generation));
+        let Some(theirs) = records
+            .groups
+            .iter()
+            .find(|group| group.group_id == directory_group_id)
+        else {
+            // An update in which a tenure begins always includes the directory's own record. This update does not, so all its
+            // revisions have the id `other.tenure`. The ids can be compared only if this catalog's revision is among them.
             return own.generation == other.generation
                 && (records.since..=other.revision).contains(&own.revision)
                 && own.revision > 0
                 && differ(own.tenure, other.tenure);
         };
-        let Some(ours) = self.group(id) else {
+        let Some(ours) = self.group(directory_group_id) else {
             return false;
         };
         let common_revision = last_revision(own, ours).min(last_revision(other, theirs));

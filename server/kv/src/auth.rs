@@ -3,8 +3,9 @@
 //! ```text
 //! request's credentials ─▶ caller (a user and an auth revision) ─▶ the user's roles ─▶ readable and writable key ranges
 //! ```
-//! These auth rules are part of the group's replicated state: log entries change them, and the store keeps them as rows. The *auth
-//! revision* rises with each change. While authentication is disabled, every request is allowed.
+//! The *auth rules* are the users, the roles, and whether authentication is enabled. While it is disabled, every request is allowed.
+//! The rules are part of the group's replicated state: log entries change them, and the on-disk store keeps them as records, called
+//! *rows*. The *auth revision* rises with each change of a user or a role, and when authentication is disabled.
 //!
 //! A log entry names its caller, and is checked against the rules in force when it is applied, so that all replicas decide alike.
 //! If the rules have changed since the caller was identified, the request is refused and the client retries. Otherwise: 1. a user
@@ -55,16 +56,16 @@ pub struct Caller {
 pub struct Auth {
     /// The key that signs tokens; `None` while authentication is disabled.
     key: Option<TokenKey>,
-    /// The auth revision, which rises with each change of the rules.
+    /// The auth revision.
     revision: u64,
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
-    /// The approximate size of all users and roles, in bytes.
-    bytes: u64,
-    /// The sum of [`User::granted_bytes`] over all users.
+    /// The approximate size of the rows of all users and roles. It counts towards the group's quota.
+    row_bytes: u64,
+    /// The memory that the users' permissions take: the sum of [`User::granted_bytes`] over all users. It has a separate limit.
     granted_bytes: u64,
     /// The rows that have changed since the last [`Self::take_rows`], by key; `None` marks a deleted row.
-    new_rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    changed_rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
 /// A user, with the key ranges that the user's roles grant.
@@ -72,8 +73,8 @@ pub struct Auth {
 struct User {
     /// The user's name, password hash and roles, in etcd's format.
     account: authpb::User,
-    /// The auth revision at which the password was set. Older tokens belong to an earlier password or an earlier user of this
-    /// name.
+    /// The auth revision at which the password was set. A token with a lower auth revision is invalid: it was issued for an earlier
+    /// password, or to an earlier user of this name.
     password_revision: u64,
     /// The keys that the user may read.
     reads: Ranges,
@@ -85,7 +86,7 @@ struct User {
 
 impl User {
     /// Recomputes the user's key ranges from its roles, and updates `total`, the sum of `granted_bytes` over all users.
-    fn refresh(&mut self, roles: &BTreeMap<String, Role>, total: &mut u64) {
+    fn recompute_ranges(&mut self, roles: &BTreeMap<String, Role>, total: &mut u64) {
         let roles = self.account.roles.iter().filter_map(|role| roles.get(role));
         let granted = roles.flat_map(|role| &role.key_permission);
         let ranges_for = |kind: Type| {
@@ -97,7 +98,7 @@ impl User {
         *total -= self.granted_bytes;
         let memberships = self.account.roles.iter();
         let memberships = memberships.map(|role| membership_bytes(&self.account.name, role));
-        self.granted_bytes = memberships.chain(granted.map(granted_bytes)).sum();
+        self.granted_bytes = memberships.chain(granted.map(permission_bytes)).sum();
         *total += self.granted_bytes;
     }
 
@@ -115,9 +116,9 @@ impl Default for Auth {
             revision: 1, // as in a new etcd
             users: BTreeMap::new(),
             roles: BTreeMap::new(),
-            bytes: 0,
+            row_bytes: 0,
             granted_bytes: 0,
-            new_rows: BTreeMap::new(),
+            changed_rows: BTreeMap::new(),
         }
     }
 }
@@ -223,8 +224,8 @@ impl Auth {
 
     /// Returns the permissions of a role. The caller must have that role or the root role.
     pub fn permissions(&self, caller: &Caller, role: &str) -> Result<Vec<Permission>, AuthRefusal> {
-        let own = self.users.get(&caller.user);
-        if !own.is_some_and(|user| user.account.roles.iter().any(|own| own == role)) {
+        let user = self.users.get(&caller.user);
+        if !user.is_some_and(|user| user.account.roles.iter().any(|name| name == role)) {
             self.check_root(caller)?;
         }
         let found = self.roles.get(role).ok_or(AuthRefusal::RoleNotFound)?;
@@ -242,10 +243,11 @@ impl Auth {
 
 /// Loading and storing.
 impl Auth {
-    /// Adds or replaces a row in memory. While a group is loaded from its store, the caller runs [`Self::refresh`] after the last row.
+    /// Sets a user, a role or the state from its row, in memory only. The users' key ranges are not updated: the caller must recompute
+    /// them afterwards, as with [`Self::refresh`].
     pub(crate) fn load(&mut self, row: AuthRow) {
         match row {
-            AuthRow::Rules { revision, key } => {
+            AuthRow::State { revision, key } => {
                 self.revision = revision;
                 self.key = key;
             }
@@ -260,22 +262,22 @@ impl Auth {
                     writes: Ranges::default(),
                     granted_bytes: 0,
                 };
-                self.bytes += bytes_of(&user.account);
+                self.row_bytes += bytes_of(&user.account);
                 if let Some(old) = self.users.insert(name_of(&user.account.name), user) {
                     self.subtract_user(&old);
                 }
             }
             AuthRow::Role(role) => {
-                self.bytes += bytes_of(&role);
+                self.row_bytes += bytes_of(&role);
                 let old = self.roles.insert(name_of(&role.name), role);
-                self.bytes -= old.map_or(0, |old| bytes_of(&old));
+                self.row_bytes -= old.map_or(0, |old| bytes_of(&old));
             }
         }
     }
 
     /// Subtracts a deleted or replaced user from the byte counts.
     fn subtract_user(&mut self, user: &User) {
-        self.bytes -= bytes_of(&user.account);
+        self.row_bytes -= bytes_of(&user.account);
         self.granted_bytes -= user.granted_bytes;
     }
 
@@ -283,7 +285,7 @@ impl Auth {
     pub(crate) fn refresh(&mut self, is_changed: impl Fn(&authpb::User) -> bool) {
         let changed = self.users.values_mut();
         for user in changed.filter(|user| is_changed(&user.account)) {
-            user.refresh(&self.roles, &mut self.granted_bytes);
+            user.recompute_ranges(&self.roles, &mut self.granted_bytes);
         }
     }
 
@@ -296,13 +298,13 @@ impl Auth {
         });
         let roles = self.roles.values().cloned().map(AuthRow::Role);
         let has_changed = self.revision > 1;
-        let state = has_changed.then(|| self.rules_row());
+        let state = has_changed.then(|| self.state_row());
         state.into_iter().chain(users).chain(roles)
     }
 
     /// Returns the row with the auth revision and the token key.
-    fn rules_row(&self) -> AuthRow {
-        AuthRow::Rules {
+    fn state_row(&self) -> AuthRow {
+        AuthRow::State {
             revision: self.revision,
             key: self.key.clone(),
         }
@@ -310,12 +312,12 @@ impl Auth {
 
     /// Returns the approximate size of all users and roles, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+        self.row_bytes
     }
 
     /// Takes the rows that have changed since the last call, for writing to the store. `None` marks a deleted row.
     pub(crate) fn take_rows(&mut self) -> BTreeMap<Vec<u8>, Option<Vec<u8>>> {
-        std::mem::take(&mut self.new_rows)
+        std::mem::take(&mut self.changed_rows)
     }
 }
 
@@ -330,7 +332,7 @@ fn ranges_of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Ranges {
 
 /// Returns the memory that a permission takes for each user who has it: a read range and a write range, each with a copy of the
 /// key.
-fn granted_bytes(permission: &Permission) -> u64 {
+fn permission_bytes(permission: &Permission) -> u64 {
     2 * (2 * size_of::<Bytes>() + permission.key.len()) as u64
 }
 

@@ -38,12 +38,13 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the time for which a peer votes. The instant of a reading is uncertain, so the peer's current time is known only as
-    /// an interval. The vote is the local time if that interval comes within `TOLERANCE` of it. Otherwise the vote is the end of
-    /// the interval.
+    /// Returns a peer's *vote*: the local time if the peer's clock agrees with it, and otherwise the peer's current time.
+    ///
+    /// The peer read its clock at an unknown instant between request and response, so its current time lies between `earliest` and
+    /// `latest`. The clocks agree if the local time is within `TOLERANCE` of that interval. A peer that disagrees votes for `latest`.
     fn vote_of(self, peer: &Reading) -> Duration {
-        let [earliest, latest] = [peer.responded_at, peer.requested_at]
-            .map(|at| peer.shown + self.monotonic.duration_since(at));
+        let earliest = peer.shown + self.monotonic.duration_since(peer.responded_at);
+        let latest = peer.shown + self.monotonic.duration_since(peer.requested_at);
         if earliest > self.wall + TOLERANCE || latest + TOLERANCE < self.wall {
             latest
         } else {
@@ -51,20 +52,22 @@ impl LocalClocks {
         }
     }
 
-    /// Returns the local time, unless at least `quorum` peers are all ahead of it or all behind it. In that case the time moves
-    /// towards those peers, just far enough that fewer than `quorum` of them remain ahead of it or behind it.
+    /// Returns the local time, corrected by the votes of the peers:
+    /// - If at least `quorum` peers are ahead, the result is the latest time that `quorum` of them have reached.
+    /// - If at least `quorum` peers are behind, the result is the earliest time that `quorum` of them have not passed.
+    /// - Otherwise the local time is unchanged.
     fn corrected_by(self, peers: &[Reading], quorum: usize) -> Duration {
         if quorum > peers.len() || peers.iter().all(|peer| self.vote_of(peer) == self.wall) {
             return self.wall;
         }
         let mut votes: Vec<Duration> = peers.iter().map(|peer| self.vote_of(peer)).collect();
         votes.sort_unstable();
-        self.wall
-            .max(votes[votes.len() - quorum])
-            .min(votes[quorum - 1])
+        let reached_by_quorum = votes[votes.len() - quorum];
+        let not_passed_by_quorum = votes[quorum - 1];
+        self.wall.max(reached_by_quorum).min(not_passed_by_quorum)
     }
 
-    /// Returns the agreed time. The local clock votes too, so a single peer never decides.
+    /// Returns the agreed time. The local clock counts as a voter, so a single peer never overrules it.
     fn agreed(self, peers: &[Reading]) -> Duration {
         // The quorum is a majority of all clocks, the local one included.
         self.corrected_by(peers, peers.len().div_ceil(2) + 1)

@@ -1,7 +1,7 @@
 //! Encodes and decodes the payloads of the key-value machine's log entries.
 //!
 //! A payload is a protobuf message. Its *format* is the version of the encoding: format 1 uses `Command`, and format 2 adds
-//! `Command2`.
+//! `Command2`. A *large* transaction has more operations than etcd's default limits allow, and needs format 2.
 
 use bytes::Bytes;
 use multiraft_proto::etcdserverpb::AlarmRequest;
@@ -56,12 +56,13 @@ pub fn encode_command(request: Request) -> Result<Bytes, Refusal> {
 /// Encodes a request for the log in format 1; refuses one over [`MAX_REQUEST_BYTES`].
 pub fn encode_command_of(caller: Caller, request: Request) -> Result<Bytes, Refusal> {
     let is_large = false;
-    encode_as(caller, request, is_large, MAX_REQUEST_BYTES)
+    encode_request(caller, request, is_large, MAX_REQUEST_BYTES)
 }
 
 /// Returns the lowest format that can carry a request: 2 for a large transaction, and otherwise 1.
 pub fn format_of(request: &Request) -> u32 {
-    1 + u32::from(matches!(request, Request::Txn(txn) if is_large_txn(txn)))
+    let is_large = matches!(request, Request::Txn(txn) if is_large_txn(txn));
+    if is_large { 2 } else { 1 }
 }
 
 /// Encodes a request in the format of [`format_of`]; refuses one over `max_bytes`.
@@ -69,10 +70,11 @@ pub fn format_of(request: &Request) -> u32 {
 /// The size limit applies only on the proposing node. A replica applies the entry regardless of its own limits.
 pub fn encode_within(caller: Caller, request: Request, max_bytes: usize) -> Result<Bytes, Refusal> {
     let is_large = format_of(&request) > 1;
-    encode_as(caller, request, is_large, max_bytes)
+    encode_request(caller, request, is_large, max_bytes)
 }
 
-fn encode_as(
+/// Encodes a transaction in format 2 if `is_large` is set, and any other request in format 1. Refuses a payload over `max_bytes`.
+fn encode_request(
     caller: Caller,
     request: Request,
     is_large: bool,
@@ -128,13 +130,13 @@ pub(crate) fn is_upkeep(payload: Bytes) -> bool {
     )
 }
 
-/// Encodes the request of a payload again, with another caller. A node uses this to repeat a proposal if it had identified the
-/// caller under auth rules that have changed since.
+/// Encodes the request of a payload again, with another caller. A proposal is refused if users or roles have changed since its caller
+/// was identified. The node then identifies the caller again, and repeats the proposal with this function.
 pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     match decode_operation(payload)? {
         Some(Operation::Request {
             request, is_large, ..
-        }) => encode_as(caller, request, is_large, MAX_LARGE_REQUEST_BYTES),
+        }) => encode_request(caller, request, is_large, MAX_LARGE_REQUEST_BYTES),
         Some(Operation::Options(_) | Operation::Fence(..)) | None => Err(Refusal::Undecodable),
     }
 }
@@ -170,9 +172,8 @@ pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refu
     if let Some(request) = command.command {
         return Ok(Some(operation(request, false)));
     }
-    // The payload is not a command of format 1, so a replica that knows only that format halts at this entry. If the payload does
-    // not decode as format 2 either, this replica must halt too, so the result is `None`. An error would make this replica skip the
-    // entry, and the two replicas would behave differently.
+    // The payload is no command of format 1. From here on a failure to decode gives `None`, and not an error. `None` halts the replica,
+    // just as a replica that knows only format 1 halts at this entry. After an error the replica would skip the entry and continue.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),

@@ -1,21 +1,24 @@
 //! Corruption detection: the members of a group compare hashes of their state through the group's log.
 //!
-//! A comparison runs through log entries called *checks*. Each check carries one member's hash. There are two kinds of comparison:
+//! A comparison runs through log entries called *checks*. A member *reports* its hash by logging a check. There are two kinds of
+//! comparison, which differ in how the first hash is reported:
 //!
-//! - A comparison of *digests* (checksums of the whole state) starts with two checks. Each member computes its digest when it
-//!   applies the first. The member that began the comparison reports its own digest in the second.
-//! - A comparison of a *part* of the history (a range of revisions) is the kind that earlier releases begin. Its first check has
-//!   the leader's hash.
+//! - A comparison of *digests* (checksums of the whole state) begins with a check that reports nothing. Each member computes its digest
+//!   when it applies that check. The member that began the comparison then reports its digest in a second check.
+//! - A comparison of a *part* of the history (a range of revisions) begins with a check that already reports the leader's hash. Earlier
+//!   releases begin this kind.
 //!
-//! Both kinds continue in the same way:
+//! Each member then compares the reported hash with its own, and takes a `Decision`:
 //!
-//! ```text
-//! leader's hash ─▶ log ─▶ each member ─ has the same hash ─▶ reports nothing
-//!                               └ has a different hash ─▶ reports it in the log, and then all other members report theirs
-//! a member differs from a majority of the voters ─▶ that member gets the CORRUPT alarm
-//! all have reported, and no hash has a majority ─▶ every member gets the alarm, because the correct state is unknown
-//!                                                  (disconnected members first get some time to return)
-//! ```
+//! | Situation | Action |
+//! |---|---|
+//! | All reported hashes equal the member's own. | The member reports nothing. |
+//! | A reported hash differs from its own. | The member reports its hash. After one such report, all members therefore report. |
+//! | A majority of the voters has another hash. | The member raises its CORRUPT alarm. |
+//! | All have reported, and no hash has a majority. | Every member raises its alarm, because the correct state is unknown. |
+//!
+//! In the last case, disconnected voters first get some time to return and report.
+//!
 //! An operator decides whether to replace a member's state. An automatic replacement could destroy the last good copy, if a corrupt
 //! member has already spread its state to others.
 //!
@@ -40,8 +43,8 @@ use super::machine::{AppliedCheck, HashedPart, Part};
 /// digests finds nothing to compare and reports nothing.
 const DIGEST_MARKER: i64 = -1;
 
-/// Whether an entry begins a comparison of digests. `begun_by` is 0 in the first entry of a comparison, and that entry's index in
-/// all later ones.
+/// Whether a check begins a comparison of digests. The field `begun_by` is a log index and not a member: it is 0 in the first check of
+/// a comparison, and the index of that first check in all later ones.
 pub(crate) fn begins_with_digests(check: &HistoryCheck) -> bool {
     check.begun_by == 0 && check.compacted == DIGEST_MARKER
 }
@@ -68,9 +71,9 @@ pub struct Attendance {
 /// The newest comparison of a group.
 #[derive(Debug)]
 struct Comparison {
-    /// The log index of the check that began the comparison.
-    begun_by: u64,
-    /// The range of revisions that is compared.
+    /// The log index of the check that began the comparison. It identifies the comparison.
+    start_index: u64,
+    /// The range of revisions that is compared. For a comparison of digests, it holds only `DIGEST_MARKER`.
     part: Part,
     /// The numbers of voters and of connected members when the comparison began.
     attendance: Attendance,
@@ -116,13 +119,13 @@ pub enum Due {
 
 impl Comparison {
     fn new(
-        begun_by: u64,
+        start_index: u64,
         check: &HistoryCheck,
         updated_at: Instant,
         differs_since: Option<Instant>,
     ) -> Self {
         Self {
-            begun_by,
+            start_index,
             part: Part {
                 first: check.first,
                 last: check.last,
@@ -142,9 +145,9 @@ impl Comparison {
     }
 
     /// Returns the check in which a member reports its hash.
-    fn check(&self, member: u64, hash: u32) -> HistoryCheck {
+    fn report(&self, member: u64, hash: u32) -> HistoryCheck {
         HistoryCheck {
-            begun_by: self.begun_by,
+            begun_by: self.start_index,
             member,
             voters: self.attendance.voters,
             connected: self.attendance.connected,
@@ -156,8 +159,8 @@ impl Comparison {
         }
     }
 
-    /// Whether members differ, and no further report is expected that could produce a majority.
-    fn is_undecided(&self, absence_timeout: Duration) -> bool {
+    /// Whether members differ, and no further report is expected.
+    fn differs_after_last_report(&self, absence_timeout: Duration) -> bool {
         let Attendance { voters, connected } = self.attendance;
         let report_count = self.reported.len();
         let has_timed_out = self
@@ -199,28 +202,31 @@ impl Comparisons {
     /// Records an applied check. Returns the part of the history that this member must hash, unless its hash is already known.
     pub(crate) fn record_check(&mut self, applied: &AppliedCheck) -> Option<Part> {
         let (group, check) = (applied.group, &applied.check);
-        let begun_by = match check.begun_by {
+        let start_index = match check.begun_by {
             0 => applied.index.0,
             index => index,
         };
         let now = Instant::now();
         let previous = self.groups.get(&group);
-        if check.begun_by != 0 && previous.is_some_and(|previous| begun_by < previous.begun_by) {
+        if check.begun_by != 0
+            && previous.is_some_and(|previous| start_index < previous.start_index)
+        {
             return None; // the check belongs to an older comparison
         }
-        // A check with another `begun_by` starts a new comparison. The new index may even be lower, if the group was deleted and
+        // A check with another start index starts a new comparison. The new index may even be lower, if the group was deleted and
         // created again under the same id.
-        if previous.is_none_or(|previous| begun_by != previous.begun_by) {
+        if previous.is_none_or(|previous| start_index != previous.start_index) {
             // A repeated comparison of the same part keeps `differs_since`, so that the wait for absent members does not restart.
             let repeated = previous
                 .filter(|previous| previous.differs() && previous.part.first == check.first);
             let differs_since = repeated.and_then(|previous| previous.differs_since);
-            let new = Comparison::new(begun_by, check, now, differs_since);
+            let new = Comparison::new(start_index, check, now, differs_since);
             self.groups.insert(group, new);
         }
         let latest = self.groups.get_mut(&group)?;
         if begins_with_digests(check) {
-            // This check is not a report. When the state machine applied the entry, it replaced the hash with this member's own.
+            // This check is not a report. `check.hash` is this member's own digest, which the state machine inserted when it applied the
+            // entry. `check.member` is the member that began the comparison.
             (latest.own_hash, latest.initiator) = (Some(check.hash), Some(check.member));
         } else {
             latest.reported.insert(check.member, check.hash);
@@ -255,14 +261,15 @@ impl Comparisons {
         let is_alarmed = alarmed.contains(&self.member);
         let reported = &comparison.reported;
         if !reported.contains_key(&self.member) {
-            // A member normally sends no report. It must report if it began the comparison of digests, if another member has
-            // reported a different hash, or if a majority is needed to disarm an alarm.
+            // A member normally sends no report. It must report if it began the comparison of digests, or if another member has reported
+            // a different hash. An alarm is disarmed only by a majority of reports, so a member with the alarm reports, and the others
+            // follow.
             let must_report = is_alarmed
                 || comparison.initiator == Some(self.member)
                 || reported.values().any(|hash| *hash != own_hash)
                 || reported.keys().any(|member| alarmed.contains(member));
             return if must_report {
-                Decision::Say(comparison.check(self.member, own_hash))
+                Decision::Say(comparison.report(self.member, own_hash))
             } else {
                 Decision::Nothing
             };
@@ -270,7 +277,9 @@ impl Comparisons {
         match comparison.majority_hash(voters) {
             Some(majority_hash) if majority_hash == own_hash && is_alarmed => Decision::End,
             Some(majority_hash) if majority_hash != own_hash && !is_alarmed => Decision::Yield,
-            None if !is_alarmed && comparison.is_undecided(self.absence_timeout) => Decision::Raise,
+            None if !is_alarmed && comparison.differs_after_last_report(self.absence_timeout) => {
+                Decision::Raise
+            }
             Some(_) | None => Decision::Nothing,
         }
     }

@@ -44,7 +44,7 @@ impl StateMachine for KvMachine {
     }
 
     fn try_apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<ApplyOutcome>, KvError> {
-        // Applies entries from the start of the slice, for as long as they are cheap and need no disk access.
+        // The call stops before the first entry that is not *light*: cheap and without disk access.
         self.apply_light(entries)
     }
 
@@ -108,11 +108,12 @@ impl StateMachine for KvMachine {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<KvError>> {
         match self.restore_group(group, index, term, from) {
-            // The snapshot stream cannot be rewound, so the engine has to repeat the restore.
+            // This method cannot retry by itself, because the snapshot stream cannot be rewound. Both arms therefore turn the machine's
+            // error into an I/O error of the snapshot, after which the engine repeats the restore.
             Err(RestoreError::Machine(error)) if is_transient(&error) => {
                 Err(io::Error::new(ErrorKind::ResourceBusy, error).into())
             }
-            // The disk is full. This call waits until space is free again, and the error then makes the engine repeat the restore.
+            // The disk is full, or the store has stopped after a failed write. The error is returned once enough space is free.
             Err(RestoreError::Machine(KvError::Store(error))) if error.is_retryable() => {
                 self.wait_for_reserve().map_err(StateError::from)?;
                 Err(RestoreError::Snapshot(io::Error::from(
@@ -129,8 +130,8 @@ impl StateMachine for KvMachine {
     }
 
     fn prepare_snapshot(&self, group: GroupId) {
-        // This read waits until the group's queued entries are applied. An error is only logged, because `snapshot` will meet it
-        // too.
+        // Entries may be queued while the group is being loaded. Any read waits until they are applied, so the revision itself is not
+        // needed. An error is only logged, because `snapshot` will return the same error.
         if let Err(error) = self.revision(group) {
             tracing::debug!(%group, %error, "a snapshot will say the same");
         }

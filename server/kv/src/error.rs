@@ -1,5 +1,14 @@
 //! The errors of the key-value state machine, grouped by the party that must act: the client ([`Refusal`]), the node
 //! ([`StoreError`]), or the caller of the state machine ([`KvError`]).
+//!
+//! The failures of the on-disk store fall into these classes:
+//!
+//! | Class | Meaning |
+//! |---|---|
+//! | Damage | Stored bytes were lost or changed. The replica's state must be rebuilt. |
+//! | Device failure | The disk, or the network to it, has failed a read or a write. |
+//! | Transient | A device failure, or a lack of file descriptors or memory. |
+//! | Retryable | A transient error, a full disk, or a store that is being reopened. |
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -115,7 +124,7 @@ pub enum Refusal {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// A read or a write has failed. The Raft log still has all applied entries.
+    /// A read or a write of the storage library (`fjall`) has failed. The Raft log still has all applied entries.
     #[error("key-value store: {}", describe(.0))]
     Storage(#[source] fjall::Error),
     /// A read or a write has failed in the files of one group.
@@ -129,7 +138,7 @@ pub enum StoreError {
     /// The disk is full. The store resumes by itself once there is free space.
     #[error("key-value store: the disk of this node is full; make room, or ask another node")]
     Full,
-    /// The store still has an earlier release's format, and has stopped after a failed write. It will be reopened.
+    /// The store has stopped after a failed write, and will be reopened. Only a store in an earlier release's format stops.
     #[error(
         "key-value store: it is opened anew after a write that failed; try again later, or ask another node"
     )]
@@ -185,7 +194,7 @@ impl StoreError {
         match self {
             Self::Damaged { .. } | Self::Mismatch { .. } => true,
             Self::Directory(_) | Self::Full | Self::Stopped | Self::Ruined(_) => false,
-            Self::Storage(source) | Self::File { source, .. } => is_damage(source),
+            Self::Storage(source) | Self::File { source, .. } => indicates_damage(source),
         }
     }
 }
@@ -196,7 +205,7 @@ pub(crate) fn is_device_failure(error: &std::io::Error) -> bool {
     has_code(error, &codes.map(Errno::raw_os_error))
 }
 
-/// Whether a call should be retried, because it lacked file descriptors, memory or a working device.
+/// Whether a call has failed for lack of file descriptors, memory or a working device. A later attempt may succeed.
 pub(crate) fn is_transient(error: &(dyn std::error::Error + 'static)) -> bool {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     is_shortage(error) || causes.any(|cause| cause.downcast_ref().is_some_and(is_device_failure))
@@ -215,7 +224,7 @@ fn describe(error: &fjall::Error) -> String {
 }
 
 /// Whether an error of the storage library means that stored bytes were lost or changed.
-fn is_damage(error: &fjall::Error) -> bool {
+fn indicates_damage(error: &fjall::Error) -> bool {
     use fjall::{Error, LsmError};
     if let Some(cause) = io_cause(error) {
         // A seek to a damaged offset gives EINVAL. File systems report their own corruption as EBADMSG or EUCLEAN.

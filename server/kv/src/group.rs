@@ -1,13 +1,16 @@
 //! The in-memory state of one group, and the operations that change it. Applying an entry changes a [`Group`], and reads and
 //! watchers are served from it. The state machine keeps each group behind a lock.
 //!
-//! A *change* is one put or deletion of a key. A compaction only moves the first readable revision. A background *sweep* then
-//! removes the obsolete changes from the index of keys, in short steps. A *checkpoint* writes changes to the on-disk store; until
-//! then they are *unstored*.
+//! A *change* is one put or deletion of a key. Its revision's `main` part numbers the write request, and the `sub` part numbers the
+//! changes within that request. A key's bytes are called its `name`, and its entry in the in-memory index of keys is a `Key`.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. The *digest* is a
-//! checksum of a group's state: a sum of the hashes of its rows in the store. The *settings* are all rows other than changes of
-//! keys.
+//! A *checkpoint* writes changes to the on-disk store; until then they are *unstored*. The store has one *row* for each change. Its
+//! rows for leases, users and other state are the *settings*. The *digest* is a checksum of the state: the sum of all rows' hashes.
+//!
+//! A compaction removes history in three stages:
+//! 1. Applying the entry only raises the first readable revision, `state.compacted`.
+//! 2. A background *sweep* moves the obsolete changes from the index to `obsolete_changes`, in short steps.
+//! 3. A checkpoint deletes their rows.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,11 +42,13 @@ const STEP_KEYS: usize = 2_000;
 
 /// The total bytes of the values that are cached in the indexes of all groups.
 #[derive(Debug, Default)]
-pub(crate) struct CachedBytes(AtomicUsize);
+pub(crate) struct CachedBytes {
+    bytes: AtomicUsize,
+}
 
 impl CachedBytes {
     pub fn bytes(&self) -> usize {
-        self.0.load(Ordering::Relaxed)
+        self.bytes.load(Ordering::Relaxed)
     }
 }
 
@@ -57,17 +62,21 @@ struct GroupCachedBytes {
 impl GroupCachedBytes {
     fn add(&mut self, change: &Change) {
         self.bytes += change.bytes();
-        self.total.0.fetch_add(change.bytes(), Ordering::Relaxed);
+        self.total
+            .bytes
+            .fetch_add(change.bytes(), Ordering::Relaxed);
     }
 
     fn clear(&mut self) {
         let bytes = std::mem::take(&mut self.bytes);
-        self.total.0.fetch_sub(bytes, Ordering::Relaxed);
+        self.total.bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     fn subtract(&mut self, change: &Change) {
         self.bytes -= change.bytes();
-        self.total.0.fetch_sub(change.bytes(), Ordering::Relaxed);
+        self.total
+            .bytes
+            .fetch_sub(change.bytes(), Ordering::Relaxed);
     }
 }
 
@@ -112,13 +121,20 @@ pub(crate) struct Group {
     swept_revision: i64,
     /// The key after which the eviction of cached values continues.
     eviction_cursor: Option<Box<[u8]>>,
+    /// The size of the values that this group's index caches.
     cached: GroupCachedBytes,
     /// The state in which the members last compared their checksums; `None` if there was no comparison since the group was opened.
     compared_version: Option<Version>,
 }
 
-/// Identifies a state by its newest revision, its compacted revision, and the checksum of its settings.
-type Version = (i64, i64, Sum);
+/// Identifies a state of a group, to detect whether it has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Version {
+    revision: i64,
+    compacted: i64,
+    /// The checksum of the settings.
+    settings: Sum,
+}
 
 impl Group {
     fn new(id: GroupId, state: GroupState, cached: Arc<CachedBytes>) -> Self {
@@ -146,7 +162,11 @@ impl Group {
                 total: cached,
                 bytes: 0,
             },
-            compared_version: Some((state.revision, state.compacted, Sum::default())),
+            compared_version: Some(Version {
+                revision: state.revision,
+                compacted: state.compacted,
+                settings: Sum::default(),
+            }),
         }
     }
 
@@ -155,21 +175,24 @@ impl Group {
         Box::new(Self::new(id, GroupState::EMPTY, Arc::clone(cached)))
     }
 
-    /// Records a put or a deletion of the key `name`. `write` gets the key's index entry if the key exists, and returns its new
-    /// value and metadata. `revision` must be newer than all earlier changes.
+    /// Records a put or a deletion of the key `name`. `make_kv` gets the key's index entry if the key exists, and returns the key's
+    /// new value and metadata. `revision` must be newer than all earlier changes.
     pub fn record(
         &mut self,
         revision: Revision,
         name: &[u8],
-        write: impl FnOnce(Option<&Key>) -> KeyValue,
+        make_kv: impl FnOnce(Option<&Key>) -> KeyValue,
     ) {
         let compacted = self.state.compacted;
         let mut new_change = None;
-        let replaced = self.keys.record(name, |key| {
-            let kv = write(key.filter(|key| key.is_live()));
-            let previous = key.map_or_else(Revision::default, |key| key.previous(compacted));
+        let old_key = self.keys.record(name, |key| {
+            let kv = make_kv(key.filter(|key| key.is_live()));
+            let previous = key.map_or_else(Revision::default, |key| {
+                key.predecessor_for_next_change(compacted)
+            });
             let change = new_change.insert(Change::new(revision, previous, &kv));
             let mut new_key = Key::new(revision, &kv, change.row().len(), checksum(change.row()));
+            // The index caches the value of a put.
             new_key.change = Some(Arc::clone(change)).filter(|change| !change.is_deletion());
             new_key
         });
@@ -180,7 +203,7 @@ impl Group {
             self.activity.puts += 1;
             self.cached.add(&change);
         }
-        let (old_lease, old_change) = replaced.map_or((0, None), |key| (key.lease, key.change));
+        let (old_lease, old_change) = old_key.map_or((0, None), |key| (key.lease, key.change));
         if let Some(old_change) = &old_change {
             self.cached.subtract(old_change);
         }
@@ -267,7 +290,9 @@ impl Group {
         }
     }
 
-    /// Returns the hash by which members compare their states. It is equal on all members after the same entry, whatever the
+    /// Returns the hash by which members compare their states: a hash of `Self::swept_digest` and the revisions.
+    ///
+    /// The hash is equal on all members after the same entry, whatever the
     /// progress of their sweeps. During a sweep the call visits every key that the sweep has not reached.
     pub fn fingerprint(&self) -> u32 {
         self.swept_digest().fingerprint(self.state)
@@ -304,8 +329,11 @@ impl Group {
     }
 
     fn version(&self) -> Version {
-        let state = self.state;
-        (state.revision, state.compacted, self.settings.sum())
+        Version {
+            revision: self.state.revision,
+            compacted: self.state.compacted,
+            settings: self.settings.sum(),
+        }
     }
 
     /// Returns the bytes that count towards the group's quota: its history, leases, users and roles.
@@ -334,6 +362,7 @@ impl Group {
         if start.is_none() {
             self.sweep_target = compacted;
         }
+        // The step counts as an edit, so that a checkpoint stores its result.
         self.unstored.record_edit();
         let obsolete_changes = &mut self.obsolete_changes;
         self.sweep_cursor =
@@ -344,7 +373,8 @@ impl Group {
         }
     }
 
-    /// Sets the first readable revision. A sweep in progress is not restarted, so that it ends even if compactions are frequent.
+    /// Sets the first readable revision. A sweep in progress continues at its cursor, so that it ends even if compactions are frequent.
+    /// A second sweep then follows for the new revision.
     pub fn compact(&mut self, revision: i64) {
         self.state.compacted = revision;
     }
@@ -355,7 +385,7 @@ impl Group {
     }
 
     /// Evicts the cached values of the next few keys, whether recently used or not; a later read caches them again. Returns true
-    /// at the end of a pass over all keys.
+    /// if the pass over the group's keys has ended: it has reached the last key, or no cached value is left.
     pub fn evict_values(&mut self) -> bool {
         let start = self.eviction_cursor.take();
         let (last_key, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);

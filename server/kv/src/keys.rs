@@ -1,7 +1,11 @@
 //! The in-memory index of a group's keys, with the revisions of each key's current and earlier changes (puts and deletions).
 //!
 //! The index is built from the group's rows in the on-disk store when the group is first used, and is updated by each later change.
-//! It holds revisions, not values. Values are in the store, and a key's newest value may also be cached here.
+//! It holds revisions, not values. Values are in the store, and a key's newest value may also be cached here. A key's bytes are called
+//! its `name`, and its entry in the index is a `Key`.
+//!
+//! `compacted` is the first revision that a compaction has left readable. A change is *obsolete* if no reader or watcher at that
+//! revision or later needs it. An obsolete change stays in the index until `Keys::compact` removes it.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. The *digest* is a
 //! checksum of a group's state: a sum of the hashes of its rows.
@@ -38,7 +42,7 @@ pub(crate) struct Key {
     past: Vec<PastChange>,
 }
 
-/// An earlier change of a key. It is packed into 20 bytes, because a group may have millions of them.
+/// A change of a key, without its value. The type is packed into 20 bytes, because a group may have millions of them.
 #[derive(Debug, Clone, Copy)]
 #[repr(C, packed(4))]
 struct PastChange {
@@ -128,29 +132,29 @@ impl Key {
 
     /// Returns the revision of the change that a read at revision `at` sees, or `None` if the key did not exist then.
     pub fn revision_at(&self, at: i64) -> Option<Revision> {
-        self.visible(at).map(|visible| visible.revision())
+        self.put_at(at).map(|put| put.revision())
     }
 
     /// Returns the stored size of the change that a read at revision `at` sees.
     pub fn bytes_at(&self, at: i64) -> Option<u64> {
-        self.visible(at).map(|visible| visible.bytes().into())
+        self.put_at(at).map(|put| put.bytes().into())
     }
 
     /// Returns the put that a read at revision `at` sees, or `None` if the key did not exist then.
-    fn visible(&self, at: i64) -> Option<PastChange> {
-        let visible = if self.modified.main <= at {
+    fn put_at(&self, at: i64) -> Option<PastChange> {
+        let change = if self.modified.main <= at {
             self.newest()
         } else {
             *self.past[..self.past.partition_point(|past| past.main <= at)].last()?
         };
-        (!visible.is_deletion()).then_some(visible)
+        (!change.is_deletion()).then_some(change)
     }
 
     /// Returns the revision that the key's next change stores as its predecessor.
     ///
     /// The result is zero if the compaction at `compacted` has made all of the key's changes obsolete, even if they are still in
     /// the index. Replicas remove obsolete changes at different times, but must store identical rows.
-    pub fn previous(&self, compacted: i64) -> Revision {
+    pub fn predecessor_for_next_change(&self, compacted: i64) -> Revision {
         if self.obsolete_count(compacted) > self.past.len() {
             return Revision::default();
         }
@@ -162,8 +166,8 @@ impl Key {
         PastChange::new(self.modified, !self.is_live(), self.bytes, self.checksum)
     }
 
-    /// Returns the number of the key's oldest changes that are obsolete. A change is obsolete if no reader or watcher at the
-    /// revision `compacted` or later needs it. Watchers still receive a deletion at `compacted` itself, as in etcd v3.6.
+    /// Returns the number of the key's obsolete changes, which are always its oldest. A result above `past.len()` means that the newest
+    /// change is obsolete too. A deletion at `compacted` itself is not obsolete, because watchers still receive it, as in etcd v3.6.
     fn obsolete_count(&self, compacted: i64) -> usize {
         let is_older = |change: &PastChange| change.main < compacted;
         // The positions count the changes in `past`, followed by the newest change.
@@ -175,7 +179,8 @@ impl Key {
         if older_count == 0 {
             return 0;
         }
-        // A read at `compacted` sees the last older change, if that is a put and the key has no change at `compacted`.
+        // All changes before `compacted` are obsolete, with one exception. A read at `compacted` still sees the last of them, if that
+        // is a put and the key has no change at `compacted`.
         let has_change_at_compacted =
             older_count <= self.past.len() && change_at(older_count).main <= compacted;
         let is_last_older_visible =
@@ -183,8 +188,8 @@ impl Key {
         older_count - usize::from(is_last_older_visible)
     }
 
-    /// Whether a reader or watcher at `compacted` or later can see this change.
-    pub fn is_visible(&self, change: Revision, compacted: i64) -> bool {
+    /// Whether the key has a change at this revision that is not obsolete.
+    pub fn survives_compaction(&self, change: Revision, compacted: i64) -> bool {
         let position = if change == self.modified {
             Some(self.past.len())
         } else {
@@ -195,14 +200,14 @@ impl Key {
         position.is_some_and(|position| position >= self.obsolete_count(compacted))
     }
 
-    /// Returns the visible changes up to `at`, and cross-checks each with [`Self::is_visible`].
+    /// Returns the visible changes up to `at`, and cross-checks each with `Self::survives_compaction`.
     #[cfg(test)]
     pub fn history(&self, compacted: i64, at: i64) -> impl Iterator<Item = Revision> {
         let all = self.past.iter().copied().chain([self.newest()]);
         let revisions = all.map(|past| past.revision());
         revisions
             .skip(self.obsolete_count(compacted))
-            .inspect(move |revision| assert!(self.is_visible(*revision, compacted)))
+            .inspect(move |revision| assert!(self.survives_compaction(*revision, compacted)))
             .take_while(move |revision| revision.main <= at)
     }
 
@@ -244,7 +249,7 @@ impl Key {
 #[derive(Debug, Default)]
 pub(crate) struct Keys {
     by_name: BTreeMap<Box<[u8]>, Key>,
-    /// The stored size of all retained changes, in bytes. A change is *retained* until a compaction removes it from the index.
+    /// The stored size of all *retained* changes, in bytes. These are all changes in the index, including the obsolete ones.
     bytes: u64,
     /// The sum of the hashes of the retained changes, which is their part of the digest.
     sum: Sum,
@@ -358,7 +363,7 @@ impl Keys {
     }
 
     /// Removes the changes that are obsolete at `compacted` from up to `count` keys after `start`. Each key's changes are
-    /// appended to `obsolete_changes` in revision order. Returns the last key visited, or `None` once no more keys can follow.
+    /// appended to `obsolete_changes` in revision order. Returns the `start` for the next call, or `None` after the last key.
     pub fn compact(
         &mut self,
         start: Option<&[u8]>,
@@ -368,7 +373,7 @@ impl Keys {
     ) -> Option<Box<[u8]>> {
         let mut obsolete_keys = Vec::new();
         let already_listed = obsolete_changes.len();
-        let (mut last, mut bytes) = (None, 0);
+        let (mut last_key, mut bytes) = (None, 0);
         for (position, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
@@ -382,7 +387,7 @@ impl Keys {
                 obsolete_keys.push(name.clone());
             }
             if position + 1 == count {
-                last = Some(name.clone());
+                last_key = Some(name.clone());
             }
         }
         for name in obsolete_keys {
@@ -391,29 +396,29 @@ impl Keys {
         }
         self.changes -= (obsolete_changes.len() - already_listed) as u64;
         self.bytes -= bytes;
-        last
+        last_key
     }
 
-    /// Evicts the cached changes of up to `count` keys after `start`. Returns the last key visited (`None` once no more keys can
-    /// follow), and the evicted changes.
+    /// Evicts the cached changes of up to `count` keys after `start`. The changes stay in the index and in the store. Returns the
+    /// `start` for the next call (`None` after the last key), and the evicted changes.
     pub fn take_changes(
         &mut self,
         start: Option<&[u8]>,
         count: usize,
     ) -> (Option<Box<[u8]>>, Vec<Arc<Change>>) {
-        let (mut last, mut taken) = (None, Vec::new());
+        let (mut last_key, mut evicted) = (None, Vec::new());
         for (position, (name, key)) in self
             .by_name
             .range_mut::<[u8], _>(after(start))
             .take(count)
             .enumerate()
         {
-            taken.extend(key.change.take());
+            evicted.extend(key.change.take());
             if position + 1 == count {
-                last = Some(name.clone());
+                last_key = Some(name.clone());
             }
         }
-        (last, taken)
+        (last_key, evicted)
     }
 }
 

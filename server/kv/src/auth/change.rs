@@ -15,8 +15,8 @@ use prost::Message;
 use super::rows::{role_key, user_key};
 use super::token::TokenKey;
 use super::{
-    Auth, AuthRefusal, AuthRow, ROOT, User, bytes_of, granted_bytes, membership_bytes, name_of,
-    password,
+    Auth, AuthRefusal, AuthRow, ROOT, User, bytes_of, membership_bytes, name_of, password,
+    permission_bytes,
 };
 use crate::check::{MAX_GRANTED_BYTES, MAX_REQUEST_BYTES};
 use crate::error::Refusal;
@@ -29,17 +29,18 @@ impl Auth {
     /// Applies a change. A refused change has no effect.
     pub(crate) fn change(&mut self, change: Change) -> Result<(), Refusal> {
         match change {
-            // A group that was restored from a backup has a placeholder ("blank") token key, which this request replaces.
+            // A group that was restored from a backup has a placeholder ("blank") token key. This form of the request only replaces
+            // that placeholder, and never enables authentication.
             Change::Enable(request) if request.replaces_blank_key => {
                 if self.has_blank_key() {
-                    self.set_key(&request.token_key)?;
+                    self.set_token_key(&request.token_key)?;
                 }
                 Ok(())
             }
             Change::Enable(request) => self.enable(&request.token_key),
             Change::Disable(_) => {
                 if self.key.take().is_some() {
-                    self.commit();
+                    self.raise_revision();
                 }
                 Ok(())
             }
@@ -77,11 +78,11 @@ impl Auth {
                 let new_membership_bytes = membership_bytes(request.user.as_bytes(), &request.role);
                 (
                     user_row_bytes(&request.user),
-                    new_membership_bytes + permissions.map(granted_bytes).sum::<u64>(),
+                    new_membership_bytes + permissions.map(permission_bytes).sum::<u64>(),
                 )
             }
             Change::RoleGrantPermission(request) => {
-                let bytes_per_member = request.perm.as_ref().map_or(0, granted_bytes);
+                let bytes_per_member = request.perm.as_ref().map_or(0, permission_bytes);
                 (
                     role_row_bytes(&request.name),
                     members_of(&request.name).count() as u64 * bytes_per_member,
@@ -110,15 +111,15 @@ impl Auth {
     }
 
     /// Raises the auth revision after a change. Callers that were identified at an earlier revision must retry.
-    fn commit(&mut self) {
+    fn raise_revision(&mut self) {
         self.revision += 1;
-        // The rules row holds the auth revision and the token key.
-        self.store_row(&self.rules_row());
+        // The state row holds the auth revision and the token key.
+        self.queue_row(&self.state_row());
     }
 
     /// Queues a row for the next write to the store.
-    fn store_row(&mut self, row: &AuthRow) {
-        self.new_rows.insert(row.key(), Some(row.encode()));
+    fn queue_row(&mut self, row: &AuthRow) {
+        self.changed_rows.insert(row.key(), Some(row.encode()));
     }
 
     /// Enables authentication, with `key` as the token key. As in etcd, the user `root` must exist and have the root role.
@@ -130,13 +131,13 @@ impl Auth {
         if !root.is_root() {
             return Err(AuthRefusal::RootRoleMissing.into());
         }
-        self.set_key(key)
+        self.set_token_key(key)
     }
 
-    fn set_key(&mut self, key: &[u8]) -> Result<(), Refusal> {
+    fn set_token_key(&mut self, key: &[u8]) -> Result<(), Refusal> {
         let key = key.try_into().map_err(|_| Refusal::Undecodable)?;
         self.key = Some(TokenKey(key));
-        self.store_row(&self.rules_row());
+        self.queue_row(&self.state_row());
         Ok(())
     }
 
@@ -160,7 +161,7 @@ impl Auth {
             options: Some(options),
         };
         // The password's revision is the auth revision that this change creates.
-        self.put_user(account, self.revision + 1)
+        self.commit_user(account, self.revision + 1)
     }
 
     fn delete_user(&mut self, request: &AuthUserDeleteRequest) -> Result<(), Refusal> {
@@ -171,8 +172,8 @@ impl Auth {
         let user = user.ok_or(AuthRefusal::UserNotFound)?;
         self.subtract_user(&user);
         // `None` deletes the row from the store.
-        self.new_rows.insert(user_key(&user.account.name), None);
-        self.commit();
+        self.changed_rows.insert(user_key(&user.account.name), None);
+        self.raise_revision();
         Ok(())
     }
 
@@ -183,7 +184,7 @@ impl Auth {
         if !is_passwordless {
             account.password = password::decode(&request.hashed_password)?.into();
         }
-        self.put_user(account, self.revision + 1)
+        self.commit_user(account, self.revision + 1)
     }
 
     fn grant_role(&mut self, request: AuthUserGrantRoleRequest) -> Result<(), Refusal> {
@@ -196,7 +197,7 @@ impl Auth {
             Ok(_) => return Ok(()), // granted before: nothing changes
             Err(at) => account.roles.insert(at, request.role),
         }
-        self.put_user(account, password_revision)
+        self.commit_user(account, password_revision)
     }
 
     fn revoke_role(&mut self, request: &AuthUserRevokeRoleRequest) -> Result<(), Refusal> {
@@ -209,7 +210,7 @@ impl Auth {
         account
             .roles
             .remove(role.map_err(|_| AuthRefusal::RoleNotGranted)?);
-        self.put_user(account, password_revision)
+        self.commit_user(account, password_revision)
     }
 
     fn add_role(&mut self, request: AuthRoleAddRequest) -> Result<(), Refusal> {
@@ -219,7 +220,7 @@ impl Auth {
         if self.roles.contains_key(&request.name) {
             return Err(AuthRefusal::RoleExists.into());
         }
-        self.put_role(Role {
+        self.commit_role(Role {
             name: request.name.into(),
             key_permission: Vec::new(),
         })
@@ -232,8 +233,8 @@ impl Auth {
             return Err(AuthRefusal::InvalidManagement.into());
         }
         let role = self.roles.remove(name).ok_or(AuthRefusal::RoleNotFound)?;
-        self.bytes -= bytes_of(&role);
-        self.new_rows.insert(role_key(&role.name), None);
+        self.row_bytes -= bytes_of(&role);
+        self.changed_rows.insert(role_key(&role.name), None);
         let has_role = |user: &&User| user.account.roles.contains(name);
         let members = self.users.values().filter(has_role);
         let members: Vec<_> = members
@@ -241,14 +242,14 @@ impl Auth {
             .collect();
         for (mut account, password_revision) in members {
             account.roles.retain(|role| role != name);
-            self.set_user(account, password_revision);
+            self.write_user(account, password_revision);
         }
-        self.commit();
+        self.raise_revision();
         Ok(())
     }
 
-    /// Grants a permission to a role. If several of the role's ranges start with the same key, only the first can be updated in
-    /// place, as in etcd.
+    /// Grants a permission to a role, whose permissions are sorted by their first keys. As in etcd, the new permission is compared only
+    /// with the first one that starts at the same key. It replaces that permission if their ranges are equal, and is added otherwise.
     fn grant_permission(&mut self, request: AuthRoleGrantPermissionRequest) -> Result<(), Refusal> {
         let new = request.perm.ok_or(AuthRefusal::PermissionNotGiven)?;
         let is_nonempty_range = match &*new.range_end {
@@ -269,7 +270,7 @@ impl Auth {
                 permissions.insert(at, new);
             }
         }
-        self.put_role(role)
+        self.commit_role(role)
     }
 
     fn revoke_permission(
@@ -283,7 +284,7 @@ impl Auth {
         if role.key_permission.len() == old_count {
             return Err(AuthRefusal::PermissionNotGranted.into());
         }
-        self.put_role(role)
+        self.commit_role(role)
     }
 
     fn user(&self, name: &str) -> Result<&User, AuthRefusal> {
@@ -295,36 +296,40 @@ impl Auth {
     }
 
     /// Checks the size of a user, stores the user, and raises the auth revision.
-    fn put_user(&mut self, account: authpb::User, password_revision: u64) -> Result<(), Refusal> {
+    fn commit_user(
+        &mut self,
+        account: authpb::User,
+        password_revision: u64,
+    ) -> Result<(), Refusal> {
         check_size(&account.name, &account)?;
-        self.set_user(account, password_revision);
-        self.commit();
+        self.write_user(account, password_revision);
+        self.raise_revision();
         Ok(())
     }
 
     /// Stores a user and recomputes its key ranges, without raising the auth revision.
-    fn set_user(&mut self, account: authpb::User, password_revision: u64) {
+    fn write_user(&mut self, account: authpb::User, password_revision: u64) {
         let name = name_of(&account.name);
         let row = AuthRow::User {
             account,
             password_revision,
         };
-        self.store_row(&row);
-        // `load` updates the users in memory.
+        self.queue_row(&row);
+        // `load` puts the user into memory.
         self.load(row);
         let user = self.users.get_mut(&name).expect("it was loaded");
-        user.refresh(&self.roles, &mut self.granted_bytes);
+        user.recompute_ranges(&self.roles, &mut self.granted_bytes);
     }
 
     /// Checks the size of a role, stores it, updates its members, and raises the auth revision.
-    fn put_role(&mut self, role: Role) -> Result<(), Refusal> {
+    fn commit_role(&mut self, role: Role) -> Result<(), Refusal> {
         check_size(&role.name, &role)?;
         let name = role.name.clone();
         let row = AuthRow::Role(role);
-        self.store_row(&row);
+        self.queue_row(&row);
         self.load(row);
         self.refresh(|user| user.roles.iter().any(|role| role.as_bytes() == &*name));
-        self.commit();
+        self.raise_revision();
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! kind      name      value
-//! 2 rules   -         auth revision u64 little endian, then the 32-byte token key if authentication is enabled
+//! 2 state   -         auth revision u64 little endian, then the 32-byte token key if authentication is enabled
 //! 3 user    its name  the revision at which the password was set, u64 little endian, authpb.User
 //! 4 role    its name  authpb.Role
 //! ```
@@ -15,14 +15,14 @@ use prost::Message;
 
 use super::token::TokenKey;
 
-const RULES: u8 = 2;
+const STATE: u8 = 2;
 const USER: u8 = 3;
 const ROLE: u8 = 4;
 
 /// A decoded row: the auth revision with the token key, a user, or a role.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum AuthRow {
-    Rules {
+    State {
         revision: u64,
         key: Option<TokenKey>,
     },
@@ -37,7 +37,7 @@ impl AuthRow {
     /// Returns the row's key within `settings`.
     pub fn key(&self) -> Vec<u8> {
         match self {
-            Self::Rules { .. } => vec![RULES],
+            Self::State { .. } => vec![STATE],
             Self::User { account, .. } => user_key(&account.name),
             Self::Role(role) => role_key(&role.name),
         }
@@ -45,7 +45,7 @@ impl AuthRow {
 
     pub fn encode(&self) -> Vec<u8> {
         match self {
-            Self::Rules { revision, key } => {
+            Self::State { revision, key } => {
                 let key = key.as_ref().map_or(&[][..], |key| &key.0);
                 [&revision.to_le_bytes(), key].concat()
             }
@@ -65,14 +65,14 @@ impl AuthRow {
     pub fn decode(kind: u8, name: &[u8], value: &[u8]) -> Option<Self> {
         let matches_row_name = |found: &[u8]| found == name && std::str::from_utf8(name).is_ok();
         match kind {
-            RULES => {
+            STATE => {
                 let (revision, key) = value.split_first_chunk()?;
                 let key = match key {
                     [] => None,
                     key => Some(TokenKey(key.try_into().ok()?)),
                 };
                 let revision = u64::from_le_bytes(*revision);
-                name.is_empty().then_some(Self::Rules { revision, key })
+                name.is_empty().then_some(Self::State { revision, key })
             }
             USER => {
                 let (password_revision, account) = value.split_first_chunk()?;

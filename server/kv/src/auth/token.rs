@@ -4,7 +4,7 @@
 //! token = user . auth revision . expiry . HMAC-SHA-256 of the preceding text
 //! ```
 //! The user and the HMAC are in URL-safe base64, and the numbers are decimal.
-//! The *auth revision* counts the changes of the group's users and roles. A token carries its value at the login.
+//! The *auth revision* counts the changes of the group's users and roles. A token carries the auth revision of its login.
 //!
 //! The signing key is created when authentication is enabled, and is part of the group's state. A token is therefore valid on
 //! every node and after a restart. It becomes invalid when it expires, when its user gets a new password or is deleted, and when
@@ -25,8 +25,11 @@ use crate::clock;
 /// last use. A busy client of etcd therefore never needs a new token, while here every client needs one each day.
 pub const TOKEN_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// The placeholder key of a group whose members have each restored the same backup. It validates no token, and stays until a log
-/// entry sets a real key. The members need equal keys, but a key derived from the backup would let any reader of that file sign tokens.
+/// The placeholder for the signing key of a group whose members have each restored the same backup. No token is valid under it. It
+/// stays until a log entry sets a real key.
+///
+/// A restore cannot create the real key. Random keys would differ between the members, and a key derived from the backup would let
+/// any reader of that file sign tokens.
 #[doc(hidden)]
 pub const BLANK_TOKEN_KEY: [u8; 32] = [0; 32];
 
@@ -53,22 +56,23 @@ impl fmt::Debug for TokenKey {
 }
 
 impl TokenKey {
-    fn hash(&self, text: &str) -> Hmac<Sha256> {
-        let hash = Hmac::<Sha256>::new_from_slice(&self.0);
-        hash.expect("a key of any length will do")
+    fn hmac(&self, text: &str) -> Hmac<Sha256> {
+        let hmac = Hmac::<Sha256>::new_from_slice(&self.0);
+        hmac.expect("a key of any length will do")
             .chain_update(text)
     }
 
+    /// Returns the token for a text: that text, a dot and the signature.
     fn sign(&self, text: &str) -> String {
-        let hash = self.hash(text).finalize().into_bytes();
-        format!("{text}.{}", BASE64.encode(hash))
+        let signature = self.hmac(text).finalize().into_bytes();
+        format!("{text}.{}", BASE64.encode(signature))
     }
 
-    /// Verifies a token's signature in constant time, and returns the signed text.
-    pub fn verify<'a>(&self, signed: &'a str) -> Option<&'a str> {
-        let (text, hash) = signed.rsplit_once('.')?;
-        let hash = BASE64.decode(hash).ok()?;
-        self.hash(text).verify_slice(&hash).ok()?;
+    /// Verifies a token's signature in constant time, and returns the signed text. The placeholder key rejects every token.
+    pub fn verify<'a>(&self, token: &'a str) -> Option<&'a str> {
+        let (text, signature) = token.rsplit_once('.')?;
+        let signature = BASE64.decode(signature).ok()?;
+        self.hmac(text).verify_slice(&signature).ok()?;
         (self.0 != BLANK_TOKEN_KEY).then_some(text)
     }
 }
@@ -146,9 +150,8 @@ impl Auth {
         let revision: u64 = parts.next()?.parse().ok()?;
         let expiry = Duration::from_secs(parts.next()?.parse().ok()?);
         let user = self.users.get(&name)?;
-        (revision >= user.password_revision
-            && time.map_or_else(clock::agreed, since_epoch) < expiry)
-            .then_some(name)
+        let is_unexpired = || time.map_or_else(clock::agreed, since_epoch) < expiry;
+        (revision >= user.password_revision && is_unexpired()).then_some(name)
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) fn save(
         };
         match row {
             // The key for signing tokens exists only while authentication is enabled.
-            AuthRow::Rules { revision, key } => state = Some((revision, key.is_some())),
+            AuthRow::State { revision, key } => state = Some((revision, key.is_some())),
             AuthRow::User { account, .. } => users.push(account),
             AuthRow::Role(role) => roles.push(role),
         }
@@ -72,9 +72,9 @@ pub(super) fn restore<F: Read + Seek>(
 ) -> io::Result<()> {
     let damaged = || invalid("a user or role is damaged");
     let mut rows = Vec::new();
-    if let Some(mut rules) = file.bucket(AUTH_BUCKET)? {
+    if let Some(mut state) = file.bucket(AUTH_BUCKET)? {
         let (mut is_enabled, mut revision) = (false, 1);
-        while let Some((key, value)) = rules.next()? {
+        while let Some((key, value)) = state.next()? {
             match key {
                 ENABLED => is_enabled = value == [1],
                 REVISION => {
@@ -83,10 +83,10 @@ pub(super) fn restore<F: Read + Seek>(
                 _ => {} // other keys have no counterpart in a group
             }
         }
-        // The row `Rules` holds the auth revision, which starts at 1, and the token key. A group has that row only after a change.
+        // The row `State` holds the auth revision, which starts at 1, and the token key. A group has that row only after a change.
         if is_enabled || revision > 1 {
             let key = is_enabled.then_some(TokenKey(token_key));
-            rows.push(AuthRow::Rules { revision, key });
+            rows.push(AuthRow::State { revision, key });
         }
     }
     if let Some(mut users) = file.bucket(USERS_BUCKET)? {

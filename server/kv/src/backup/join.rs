@@ -5,8 +5,12 @@
 //!
 //! Only the index of keys is in memory. The values go to a scratch file, which is read twice to write an etcd database.
 //!
-//! A stream has two kinds of rows: the changes of keys, and the *settings* at its end (leases, users, roles, the name, alarms and
-//! options). It may come with a *digest*, the sum of the hashes of the changes that the group had kept, which verifies the result.
+//! A stream has two kinds of rows: the *changes* of keys (puts and deletions), and the *settings* (leases, users, roles, the name,
+//! alarms and options). The settings have no history. A stream holds only those at its end, so the settings at a restore point within
+//! a slice are chosen from the slice's two ends.
+//!
+//! A stream may come with a *digest*, which verifies the join. The digest is the sum of the hashes of all changes that the group had
+//! at the stream's end, without those that a compaction had removed.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
@@ -39,8 +43,8 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub enum Ending {
     /// The stream ends at or before the point. Its settings replace the earlier ones.
     Before,
-    /// The stream ends at the point's revision, but perhaps long after that write. It is treated like `Before`, unless it
-    /// disables authentication.
+    /// The stream's last revision is the point. Its settings may still be newer than the point, because a change of settings creates
+    /// no revision. The stream is treated like `Before`, or like `After` if it disables authentication.
     AtRevision,
     /// The stream ends after the point.
     After,
@@ -53,7 +57,7 @@ pub enum Users {
     Unchanged,
     /// The stream has changed them, and the restore uses the version at the stream's end.
     Changed,
-    /// The stream has changed them, either before or after the restore point.
+    /// The stream has changed them, and it is unknown whether that happened before or after the restore point.
     Uncertain,
 }
 
@@ -61,9 +65,22 @@ pub enum Users {
 struct Spooled {
     revision: Revision,
     lease: i64,
+    /// The length of the change in the scratch file.
     bytes: u32,
-    /// Whether the change survives the compaction at the restore point, and is thus written to the database.
+    /// Whether the change is written to the database. The restored state is compacted at the restore point, so most history is not.
     is_kept: bool,
+}
+
+/// The data for verifying a join against a stream's digest.
+///
+/// The digest omits the changes that the group had compacted, while the join's index keeps all changes. If the streams are intact, the
+/// difference between the two sums is exactly what the same compaction would remove from the index.
+#[derive(Clone, Copy)]
+struct DigestCheck {
+    /// The group's compacted revision at the end of the stream.
+    compacted: i64,
+    /// The sum of the hashes in the index at the end of the stream, minus the digest.
+    excess: Sum,
 }
 
 /// A restore in progress, to which the base and then each slice is added.
@@ -78,9 +95,8 @@ pub struct Join {
     settings: Rows,
     /// The effect of the last stream on users and roles.
     users: Users,
-    /// For the last stream with a digest: its compacted revision, and the amount by which the sum of hashes in `keys` exceeded its
-    /// digest. The group has compacted its changes and `keys` has not, so compacting `keys` at that revision must remove this amount.
-    digest_check: Option<(i64, Sum)>,
+    /// The check for the last stream that had a digest.
+    digest_check: Option<DigestCheck>,
     scratch: Option<BufWriter<File>>,
     /// The changes in the scratch file, in revision order.
     spooled: Vec<Spooled>,
@@ -91,11 +107,11 @@ fn invalid(text: impl Into<String>) -> io::Error {
 }
 
 /// Whether these settings enable authentication. They then contain the key that signs tokens.
-fn has_auth(rows: &Rows) -> bool {
+fn is_auth_enabled(rows: &Rows) -> bool {
     rows.iter().any(|(key, value)| {
         matches!(
             Setting::decode(key, value),
-            Some(Setting::Auth(AuthRow::Rules { key: Some(_), .. }))
+            Some(Setting::Auth(AuthRow::State { key: Some(_), .. }))
         )
     })
 }
@@ -105,19 +121,21 @@ fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         .filter(|(key, value)| matches!(Setting::decode(key, value), Some(Setting::Auth(_))))
 }
 
-/// Returns the settings for a point within a slice: the leases that exist at its start or at its end, and the users at its start.
+/// Returns the settings for a restore point within a slice, from those at the slice's start and end. The result has the leases of both,
+/// and all other settings of the start.
 ///
-/// If the slice enables authentication, the users of its end are taken instead. Otherwise: 1. a client runs `auth enable`; 2. it
-/// puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
-fn settings_within_slice(earlier: Rows, later: Rows) -> Rows {
-    let (chosen, mut rows) = if has_auth(&later) && !has_auth(&earlier) {
-        (later, earlier)
+/// If the slice enables authentication, the other settings come from its end instead. Without this rule: 1. a client runs
+/// `auth enable`; 2. it puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
+fn settings_within_slice(at_start: Rows, at_end: Rows) -> Rows {
+    let enables_auth = is_auth_enabled(&at_end) && !is_auth_enabled(&at_start);
+    let (chosen, mut merged) = if enables_auth {
+        (at_end, at_start)
     } else {
-        (earlier, later)
+        (at_start, at_end)
     };
-    rows.retain(|key, value| matches!(Setting::decode(key, value), Some(Setting::Lease { .. })));
-    rows.extend(chosen);
-    rows
+    merged.retain(|key, value| matches!(Setting::decode(key, value), Some(Setting::Lease { .. })));
+    merged.extend(chosen);
+    merged
 }
 
 impl Join {
@@ -145,7 +163,9 @@ impl Join {
     ) -> io::Result<(i64, u64)> {
         let mut stream = StateOnly(stream);
         let mut reader = Reader::open(&mut stream)?;
-        let (state, previous_end) = (reader.state(), self.state.map(|state| state.revision));
+        let state = reader.state();
+        // `previous_end` is the last revision of the preceding stream. It is `None` for the base.
+        let previous_end = self.state.map(|state| state.revision);
         if previous_end.is_none() && self.point < state.compacted {
             return Err(invalid(format!("revision {} is compacted", self.point)));
         }
@@ -158,17 +178,17 @@ impl Join {
             // A revision's `main` part numbers the write request. One request can have several changes.
             let revision = revision_of(row.key).expect("the reader has checked it");
             // A change is skipped if an earlier stream had it, because the slices of a deposed leader overlap those of the next leader.
-            if Some(revision.main) <= previous_end {
+            if previous_end.is_some_and(|end| revision.main <= end) {
                 continue;
             }
-            // A slice must continue the earlier streams without a gap. A base has no previous end, and may have gaps from compaction.
+            // A slice must continue the earlier streams without a gap. A base may have gaps from compaction, so `newest` stays `None`.
             if let Some(newest) = &mut newest {
                 if revision.main - 1 > *newest {
                     return Err(invalid(format!("revision {} is absent", *newest + 1)));
                 }
                 *newest = revision.main;
             }
-            self.record(revision, row.value)?;
+            self.add_change(revision, row.value)?;
         }
         if newest.is_some_and(|newest| newest != state.revision) {
             return Err(invalid(format!(
@@ -177,9 +197,10 @@ impl Join {
             )));
         }
         if let Some(digest) = digest {
-            let mut dropped = self.keys.sum();
-            dropped -= Sum(digest);
-            self.digest_check = Some((state.compacted, dropped));
+            let mut excess = self.keys.sum();
+            excess -= Sum(digest);
+            let compacted = state.compacted;
+            self.digest_check = Some(DigestCheck { compacted, excess });
         }
         self.add_settings(settings, ending);
         self.state = Some(state);
@@ -192,29 +213,31 @@ impl Join {
     }
 
     /// Chooses the settings for the restore point, given those at the end of the stream that was just read.
-    fn add_settings(&mut self, later: Rows, ending: Ending) {
-        let earlier = std::mem::take(&mut self.settings);
-        let takes_later_settings = match ending {
+    fn add_settings(&mut self, at_end: Rows, ending: Ending) {
+        let at_start = std::mem::take(&mut self.settings);
+        let takes_end_settings = match ending {
             Ending::Before => true,
-            Ending::AtRevision => has_auth(&later) || !has_auth(&earlier),
+            Ending::AtRevision => is_auth_enabled(&at_end) || !is_auth_enabled(&at_start),
             Ending::After => false,
         };
-        self.users = if auth_rows(&earlier).eq(auth_rows(&later)) {
+        self.users = if auth_rows(&at_start).eq(auth_rows(&at_end)) {
             Users::Unchanged
-        } else if takes_later_settings {
+        } else if takes_end_settings {
             Users::Changed
         } else {
             Users::Uncertain
         };
-        self.settings = if takes_later_settings || self.state.is_none() {
-            later
+        // The base has no settings at its start, so those at its end are the only choice.
+        let is_base = self.state.is_none();
+        self.settings = if takes_end_settings || is_base {
+            at_end
         } else {
-            settings_within_slice(earlier, later)
+            settings_within_slice(at_start, at_end)
         };
     }
 
     /// Adds a change to the index and, unless it is after the restore point, to the scratch file.
-    fn record(&mut self, revision: Revision, row: &[u8]) -> io::Result<()> {
+    fn add_change(&mut self, revision: Revision, row: &[u8]) -> io::Result<()> {
         let (_, kv) =
             decode_change(&Bytes::copy_from_slice(row)).expect("the reader has checked it");
         self.keys.record(&kv.key, |_| {
@@ -230,7 +253,7 @@ impl Join {
                 revision,
                 lease: kv.lease,
                 bytes: u32::try_from(row.len()).expect("the reader limits a row"),
-                // A compaction keeps the changes of its own revision, for watchers.
+                // A compaction keeps the changes of its own revision, for watchers. `finish` marks the older changes that are kept.
                 is_kept: revision.main == self.point,
             });
         }
@@ -243,9 +266,10 @@ impl Join {
         if self.state.is_none_or(|state| state.revision < self.point) {
             return Err(invalid(format!("revision {} is absent", self.point)));
         }
-        if let Some((compacted, mut sum)) = self.digest_check {
-            sum += self.keys.sum_when_compacted(None, compacted);
-            if sum != self.keys.sum() {
+        if let Some(DigestCheck { compacted, excess }) = self.digest_check {
+            let mut removed_by_compaction = self.keys.sum();
+            removed_by_compaction -= self.keys.sum_when_compacted(None, compacted);
+            if removed_by_compaction != excess {
                 return Err(invalid(
                     "the changes up to its end do not match the group's digest",
                 ));
@@ -257,7 +281,7 @@ impl Join {
     /// Whether the streams, followed by the changes in `cut` (a point-in-time view of the live group), produce that group's digest.
     /// If so, the live group continues the history in the backup.
     pub fn leads_to(mut self, cut: &Cut) -> io::Result<bool> {
-        cut.each_change(|change| self.record(change.revision, change.row()))?;
+        cut.each_change(|change| self.add_change(change.revision, change.row()))?;
         Ok(cut.digest == Some(self.keys.sum_when_compacted(None, cut.compacted()).0))
     }
 
@@ -274,6 +298,7 @@ impl Join {
                 .binary_search_by_key(&revision, |row| row.revision);
             let row = &mut self.spooled[at.expect("each change up to the point is spooled")];
             row.is_kept = true;
+            // The key's lease is recreated if the settings lack it.
             if row.lease != 0 {
                 let lease = Setting::Lease {
                     id: row.lease,
@@ -379,7 +404,7 @@ mod tests {
             (4, Some(TokenKey([1; 32]))),
         ]
         .map(|(revision, key)| {
-            let row = AuthRow::Rules { revision, key };
+            let row = AuthRow::State { revision, key };
             Rows::from([(row.key(), row.encode())])
         });
         for (earlier, later) in [(&off, &on), (&on, &off), (&on, &later)] {

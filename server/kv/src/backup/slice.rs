@@ -1,8 +1,8 @@
 //! Writes a group's data for the continuous backup, in the stream format of `snapshot`.
 //!
 //! The backup starts with a *base*, a full copy of all changes that the group retains. It continues with *slices*, each of which
-//! has the revisions after a given one. Both kinds of stream also have all of the group's settings (leases, users, roles, the name,
-//! alarms and options). Both are written from a [`Cut`], a point-in-time view of the group, so the group can keep applying entries
+//! has the revisions after a given one. Each stream also has all of the group's settings (leases, users, roles, the name,
+//! alarms and options). The streams come from a [`Cut`], a point-in-time view of the group, so the group can keep applying entries
 //! meanwhile.
 
 use std::io::{self, Write};
@@ -19,18 +19,25 @@ use crate::store::Store;
 
 /// Identifies a group's state by its revision and a checksum of its settings. It differs after each change of a key or a setting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Version(i64, Sum);
+pub struct Version {
+    revision: i64,
+    /// The checksum of all settings.
+    settings: Sum,
+}
 
 impl Version {
     pub(crate) fn of(group: &Group) -> Self {
-        Self(group.state.revision, group.settings.sum())
+        Self {
+            revision: group.state.revision,
+            settings: group.settings.sum(),
+        }
     }
 }
 
 /// The streams that a [`Cut`] is taken for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streams {
-    /// Only a slice. The store is opened only if some of its changes are not in memory.
+    /// Only a slice. The on-disk store is opened only if some of the slice's changes are not in memory.
     Slice,
     /// A slice and a base that end at the same entry.
     Both,
@@ -45,9 +52,9 @@ pub struct Cut {
     state: GroupState,
     settings: Rows,
     /// The revision after which the slice starts; see [`Self::after`].
-    after: Option<i64>,
+    slice_after: Option<i64>,
     /// The changes of the slice, if all are in memory.
-    recent: Option<Vec<Arc<Change>>>,
+    changes_in_memory: Option<Vec<Arc<Change>>>,
     /// The view of the store, if a stream needs it.
     view: Option<GroupView>,
 }
@@ -60,18 +67,14 @@ impl Cut {
         after: Option<i64>,
         streams: Streams,
     ) -> Result<Self, StoreError> {
-        let recent = after.and_then(|after| {
-            Some(
-                group
-                    .recent
-                    .since(after.saturating_add(1))?
-                    .cloned()
-                    .collect::<Vec<_>>(),
-            )
+        let changes_in_memory = after.and_then(|after| {
+            let changes = group.recent.since(after.saturating_add(1))?;
+            Some(changes.cloned().collect::<Vec<_>>())
         });
-        // A slice is possible if its changes are in memory, or if no compaction has dropped any of them from the store.
-        let after = after.filter(|after| recent.is_some() || *after >= group.state.compacted - 1);
-        let needs_view = streams == Streams::Both || (after.is_some() && recent.is_none());
+        let is_in_memory = changes_in_memory.is_some();
+        // A slice is possible if its changes are in memory, or if its first revision (`after + 1`) is not below the compacted one.
+        let slice_after = after.filter(|after| is_in_memory || *after >= group.state.compacted - 1);
+        let needs_view = streams == Streams::Both || (slice_after.is_some() && !is_in_memory);
         let view = needs_view.then(|| store.view(group.id)).transpose()?;
         Ok(Self {
             version: Version::of(group),
@@ -79,8 +82,8 @@ impl Cut {
             digest: (!group.has_unfinished_sweep()).then(|| group.keys.sum().0),
             state: group.state,
             settings: group.settings.rows().clone(),
-            after,
-            recent,
+            slice_after,
+            changes_in_memory,
             view: view.map(|view| GroupView::new(view, group)),
         })
     }
@@ -100,8 +103,8 @@ impl Cut {
         self.state.compacted
     }
 
-    /// Returns a checksum of the settings that a restore brings back. The backup compares it with that of its last upload, to
-    /// detect changed settings. The renewal of a lease does not change it.
+    /// Returns a checksum of only the settings that a restore brings back: the leases' ids and TTLs, the users, the roles, and the state
+    /// of authentication. The backup compares it with that of its last upload. Unlike `version`, it ignores the renewal of a lease.
     pub fn settings_sum(&self) -> u64 {
         let mut sum = Sum::default();
         for (key, value) in &self.settings {
@@ -117,7 +120,7 @@ impl Cut {
     /// Returns the revision after which the slice starts. `None` means that no slice was requested, or that a compaction has
     /// dropped some of its changes.
     pub fn after(&self) -> Option<i64> {
-        self.after
+        self.slice_after
     }
 
     /// Writes the slice. [`Self::after`] must be `Some`.
@@ -135,8 +138,8 @@ impl Cut {
 
     /// Whether the digest of an earlier cut plus the slice's changes equals this cut's digest. A match shows that the group's
     /// history continues the backed-up one. No compaction may lie between the two cuts.
-    pub fn follows_digest(&self, earlier: u64) -> io::Result<bool> {
-        let mut sum = Sum(earlier);
+    pub fn follows_digest(&self, earlier_digest: u64) -> io::Result<bool> {
+        let mut sum = Sum(earlier_digest);
         self.each_change(|change| {
             sum += Sum::of_change(change.revision, checksum(change.row()));
             Ok(())
@@ -149,9 +152,9 @@ impl Cut {
         &self,
         mut take: impl FnMut(&Change) -> io::Result<()>,
     ) -> io::Result<()> {
-        let first_revision = self.after.expect("the cut has a slice") + 1;
-        match &self.recent {
-            Some(recent) => recent.iter().try_for_each(|change| take(change)),
+        let first_revision = self.slice_after.expect("the cut has a slice") + 1;
+        match &self.changes_in_memory {
+            Some(changes) => changes.iter().try_for_each(|change| take(change)),
             None => self
                 .view()
                 .changes(Revision {

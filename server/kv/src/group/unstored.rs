@@ -6,15 +6,15 @@ use multiraft_engine::types::Index;
 ///
 /// An *edit* is a change of the group's state, such as a put. An entry that only advances the applied index is not an edit.
 ///
-/// Edits must be stored before the group's in-memory index of keys is unloaded. Otherwise a restart would replay them from the log,
-/// and would be delayed by loading that index.
+/// A group's in-memory index of keys is unloaded only after all edits are stored. Otherwise a restart would have to replay them from the
+/// log, and would be slow because the replay needs that index.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Unstored {
     /// The number of edits since the group was opened.
     edits: u64,
-    /// The value of `edits` after the last edit that changed a name, a user, a role, an alarm or the group's options.
-    urgent_edit: u64,
-    /// The number of those edits that the store has.
+    /// The value of `edits` after the last *urgent* edit: one that changed the name, a user, a role, an alarm or the options.
+    last_urgent_edit: u64,
+    /// The value of `edits` that the last checkpoint has stored.
     stored_edits: u64,
     /// The applied index that the store has.
     stored_applied: Index,
@@ -25,7 +25,7 @@ impl Unstored {
     pub fn starting_after(applied: Index) -> Self {
         Self {
             edits: 0,
-            urgent_edit: 0,
+            last_urgent_edit: 0,
             stored_edits: 0,
             stored_applied: applied,
         }
@@ -38,7 +38,7 @@ impl Unstored {
     /// Marks the last edit as urgent, so that a checkpoint follows at once. Such an edit affects access to the group, so after a
     /// crash it must be in force even before the log is replayed.
     pub fn mark_urgent(&mut self) {
-        self.urgent_edit = self.edits;
+        self.last_urgent_edit = self.edits;
     }
 
     pub fn edits(self) -> u64 {
@@ -52,11 +52,11 @@ impl Unstored {
 
     /// Whether an urgent edit is not stored yet.
     pub fn is_urgent(self) -> bool {
-        self.urgent_edit > self.stored_edits
+        self.last_urgent_edit > self.stored_edits
     }
 
-    /// Whether any edit is not stored yet, or the store has an older applied index.
-    pub fn has_any(self, applied: Index) -> bool {
+    /// Whether the store lags behind the group in any way: it lacks an edit, or its applied index is below the group's, `applied`.
+    pub fn lags_behind(self, applied: Index) -> bool {
         self.has_edits() || applied > self.stored_applied
     }
 

@@ -1,7 +1,8 @@
 //! Lease checkpoints, which keep a change of leader from restarting the TTL of every lease.
 //!
 //! A lease's *age* is the time since its last renewal. The leader logs a checkpoint with a lower bound for each age, and a later
-//! leader continues from there. Without a checkpoint, leases get more time, never less.
+//! leader continues from there. The checkpoint does not list the leases: it maps the log index of a lease's last renewal to an age.
+//! Without a checkpoint, leases get more time, never less.
 //!
 //! The log entry is encoded as the expiry of lease 0, which never exists, followed by the fields of [`LeaseCheckpoint`]. A version
 //! that does not know these fields applies the entry as a no-op. Replicas may thus differ in the checkpoints that they know. A
@@ -17,12 +18,12 @@ use prost::Message;
 
 use crate::command::Request;
 
-/// Leases share an [`AgeBucket`] if their ages differ by at most this time, or by at most the age divided by [`PRECISION`].
-/// Ages between zero and one hour then need fewer than 500 buckets.
-const RESOLUTION_MILLIS: u64 = 100;
-const PRECISION: u64 = 64;
+/// Leases share an [`AgeBucket`] if their ages differ by at most a tolerance. The tolerance is the age divided by this number, and at
+/// least `MIN_TOLERANCE_MILLIS`. Ages between zero and one hour then need fewer than 500 buckets.
+const TOLERANCE_DIVISOR: u64 = 64;
+const MIN_TOLERANCE_MILLIS: u64 = 100;
 
-/// The ages of a group's leases. The field numbers are reserved in [`Command`].
+/// The ages of a group's leases. [`Command`] reserves these field numbers, so both messages can share one payload.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct LeaseCheckpoint {
     /// The term in which the ages were measured.
@@ -33,8 +34,8 @@ pub(crate) struct LeaseCheckpoint {
     buckets: Vec<AgeBucket>,
 }
 
-/// A lower bound for the age of the leases that were last renewed at or before the log index `index`, and after the next bucket's
-/// index.
+/// A lower bound for the age of some leases: those whose last renewal has a log index up to `index`, and above the `index` of the
+/// following (older) bucket.
 #[derive(Clone, Copy, PartialEq, Message)]
 struct AgeBucket {
     #[prost(uint64, tag = "1")]
@@ -55,7 +56,7 @@ impl LeaseCheckpoint {
         // The newest renewals come first. A lease joins the last bucket if their ages are close, and a bucket keeps its lowest age.
         let mut buckets = Vec::<AgeBucket>::new();
         for (index, age_millis) in min_ages.into_iter().rev() {
-            let tolerance = RESOLUTION_MILLIS.max(age_millis / PRECISION);
+            let tolerance = MIN_TOLERANCE_MILLIS.max(age_millis / TOLERANCE_DIVISOR);
             match buckets.last_mut() {
                 Some(bucket) if age_millis.saturating_sub(bucket.age_millis) <= tolerance => {
                     bucket.age_millis = bucket.age_millis.min(age_millis);
@@ -67,9 +68,10 @@ impl LeaseCheckpoint {
         Self { term, buckets }
     }
 
-    /// Decodes the checkpoint in a log entry whose term is `term`. Returns `None` if the ages were measured in another term. Such a
-    /// proposal was forwarded to a later leader. It is ignored because that leader may already have promised a client more time
-    /// than the checkpoint would leave.
+    /// Decodes the checkpoint in a log entry whose term is `term`. Returns `None` if the ages were measured in another term.
+    ///
+    /// The terms differ if a leader proposes a checkpoint, loses its leadership, and forwards the proposal to the next leader. That
+    /// leader may already have promised a client more time than the checkpoint would leave, so the checkpoint must be ignored.
     pub fn in_entry(payload: &[u8], term: Term) -> Option<Self> {
         let checkpoint = Self::decode(payload).ok()?;
         (checkpoint.term == term.0).then_some(checkpoint)

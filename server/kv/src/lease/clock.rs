@@ -1,8 +1,8 @@
 //! Measures the ages of a group's leases. The age is the time since the last renewal during which the group had a leader.
 //!
-//! Only the leader's clock counts. In each term the leader starts from the last [`LeaseCheckpoint`], a log entry with the ages so
-//! far, so the time between two terms is not counted. When a leader fails, the time since its last checkpoint is lost, which
-//! prolongs the leases.
+//! Only the leader measures time, and only within its `Tenure`: the continuous period in which it has led the group. From time to time
+//! it logs the ages in a [`LeaseCheckpoint`]. The next leader continues from the last checkpoint. The time between that checkpoint and
+//! the next leader's start is not counted, which prolongs the leases.
 //!
 //! A new leader does not use the time that it measured as a follower. Without this rule: 1. node A restarts and is elected; 2. it
 //! reports a lease's remaining TTL from the last checkpoint; 3. node B, which kept running and has measured more time, takes over;
@@ -22,15 +22,15 @@ const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 /// The times from which the ages of one group's leases are computed.
 #[derive(Debug)]
 pub(crate) struct Clock {
-    /// When this node applied the first entry of the current term, or loaded the group.
-    term_started_at: Instant,
+    /// The start of the current measurement: when this node loaded the group, or last called `Self::restart`.
+    measured_since: Instant,
     /// The last applied checkpoint.
     checkpoint: LeaseCheckpoint,
     /// When this node applied the checkpoint.
     checkpointed_at: Instant,
-    /// Whether the checkpoint has yet to be written to the store.
+    /// Whether the checkpoint has yet to be written to the on-disk store.
     is_unstored: bool,
-    /// Whether a snapshot was made since the checkpoint. Snapshots omit the checkpoint, so their receiver needs a new checkpoint.
+    /// Whether a snapshot was made since the checkpoint. A snapshot omits the ages, so a new checkpoint must be logged for its receiver.
     has_newer_snapshot: bool,
 }
 
@@ -43,11 +43,11 @@ pub(crate) struct Tenure {
 
 impl Tenure {
     pub fn length(self) -> Duration {
-        self.after(self.since)
+        self.time_after(self.since)
     }
 
     /// Returns the length of the part of the tenure that lies after `moment`.
-    fn after(self, moment: Instant) -> Duration {
+    fn time_after(self, moment: Instant) -> Duration {
         self.now.saturating_duration_since(moment.max(self.since))
     }
 }
@@ -56,7 +56,7 @@ impl Default for Clock {
     fn default() -> Self {
         let now = Instant::now();
         Self {
-            term_started_at: now,
+            measured_since: now,
             checkpoint: LeaseCheckpoint::default(),
             checkpointed_at: now,
             is_unstored: false,
@@ -84,9 +84,10 @@ impl Clock {
         self.is_unstored = true;
     }
 
-    /// Restarts the measurement. This is called at the first entry of a term, and when the time up to now must not count.
+    /// Restarts the measurement, so that the time since the last checkpoint does not count. The callers do this at the first entry of
+    /// each term, and while the group's leases are paused.
     pub fn restart(&mut self) {
-        self.term_started_at = Instant::now();
+        self.measured_since = Instant::now();
     }
 
     /// Records an applied checkpoint.
@@ -100,17 +101,18 @@ impl Clock {
         self.has_newer_snapshot = true;
     }
 
-    /// Returns the longest possible tenure in the current term. Ages that are computed from it are upper bounds.
+    /// Returns the tenure that this node has if it has led the group throughout the current measurement. The true tenure may be
+    /// shorter, so ages that are computed from the result are upper bounds.
     pub fn longest_tenure(&self) -> Tenure {
         Tenure {
-            since: self.term_started_at,
+            since: self.measured_since,
             now: Instant::now(),
         }
     }
 
-    /// Returns the part of a tenure that lies in the current term.
-    pub fn limit_to_current_term(&self, tenure: Tenure) -> Tenure {
-        let since = tenure.since.max(self.term_started_at);
+    /// Returns the part of a tenure that lies within the current measurement.
+    pub fn measured_part_of(&self, tenure: Tenure) -> Tenure {
+        let since = tenure.since.max(self.measured_since);
         Tenure { since, ..tenure }
     }
 
@@ -120,10 +122,9 @@ impl Clock {
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
         let logged_age = self.checkpoint.age(lease.renewal_index);
         let age_from_checkpoint =
-            logged_age.map(|age| age.saturating_add(tenure.after(self.checkpointed_at)));
-        tenure
-            .after(lease.renewed_at)
-            .max(age_from_checkpoint.unwrap_or_default())
+            logged_age.map(|age| age.saturating_add(tenure.time_after(self.checkpointed_at)));
+        let age_from_renewal = tenure.time_after(lease.renewed_at);
+        age_from_renewal.max(age_from_checkpoint.unwrap_or_default())
     }
 
     /// Whether a checkpoint is due. A change of leader loses the time that no checkpoint has logged, so that time must stay short.
@@ -137,14 +138,14 @@ impl Clock {
         let ttl = lease.ttl_duration();
         let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
         let interval = stable_interval.min(ttl / 2).min(tenure.length() / 3);
-        let unlogged_time = tenure.after(lease.renewed_at.max(self.checkpointed_at));
+        let unlogged_time = tenure.time_after(lease.renewed_at.max(self.checkpointed_at));
         self.has_newer_snapshot || unlogged_time >= interval.max(MIN_UNLOGGED_TIME)
     }
 
     /// Simulates the passing of time.
     #[cfg(test)]
     pub fn advance_time(&mut self, time: Duration) {
-        self.term_started_at -= time;
+        self.measured_since -= time;
         self.checkpointed_at -= time;
     }
 }

@@ -7,10 +7,18 @@
 //! An applied change is at first only in memory, where it is called *unstored*. A *checkpoint* later writes it to the on-disk
 //! store. If too much is unstored, applying waits for checkpoints.
 //!
-//! An entry that cannot be applied *halts* its group: the replica applies no further entries, and the other groups continue.
+//! An entry can fail in three ways:
 //!
-//! A group's `Slot` holds its in-memory state and its locks. The group's *key index*, its map from keys to revisions, is loaded on
-//! demand. A `Writer` is the context for applying one entry.
+//! | Failure | Type | Effect |
+//! |---|---|---|
+//! | The request is refused. | `Refusal` | The entry counts as applied, and the refusal is its result. |
+//! | The entry cannot be applied. | `GroupError` | The group *halts*: this replica applies no further entries. Other groups continue. |
+//! | The store has failed. | `KvError` | The whole call of `apply` fails. |
+//!
+//! A group's `Slot` holds its in-memory state (`Memory`) and its locks. The group's *key index*, its map from keys to revisions, is
+//! loaded on demand. Entries that arrive during a long load are *deferred*: queued, and applied when the load ends (see `load.rs`).
+//!
+//! Each entry passes through `apply_or_halt`, `apply_or_discard` and `decode_and_execute`. A `Writer` is the context for applying it.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -51,6 +59,9 @@ const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 /// memory, also when it replays its log. Tests use a small limit.
 pub(super) const MAX_RESPONSE_BYTES: usize = if cfg!(test) { 1 << 20 } else { 256 << 20 };
 
+/// The result of an applied entry: its response, or the reason why the request was refused.
+type EntryResult = Result<Response, Refusal>;
+
 impl KvMachine {
     /// Applies entries, which must be in index order within each group. Returns one outcome for each entry, in the same order. If
     /// an entry fails, neither it nor the later entries of its group have any visible effect.
@@ -61,13 +72,12 @@ impl KvMachine {
         let inner = &self.inner;
         let (mut halted, mut response_budgets) = (BTreeMap::new(), BTreeMap::new());
         let mut outcomes = Vec::with_capacity(entries.len());
-        let by_group = entries.chunk_by(|one, next| one.0 == next.0);
+        let by_group = entries.chunk_by(|(one, _), (next, _)| one == next);
         for mut run in by_group.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
             let (group, _) = run[0];
             let response_budget = response_budgets.entry(group).or_insert(MAX_RESPONSE_BYTES);
             while !run.is_empty() {
-                // This writes checkpoints first if too much is unstored.
-                inner.limit_unstored()?;
+                inner.checkpoint_until_within_limit()?;
                 let outcomes_before = outcomes.len();
                 inner.apply_run(run, response_budget, &mut halted, &mut outcomes)?;
                 let applied_count = outcomes.len() - outcomes_before;
@@ -86,7 +96,7 @@ impl KvMachine {
         let inner = &self.inner;
         let (mut halted, mut outcomes) = (BTreeMap::new(), Vec::with_capacity(entries.len()));
         inner.wake_scheduler_if_needed();
-        for run in entries.chunk_by(|one, next| one.0 == next.0) {
+        for run in entries.chunk_by(|(one, _), (next, _)| one == next) {
             let (id, _) = run[0];
             let outcomes_after_run = outcomes.len() + run.len();
             let mut response_budget = MAX_RESPONSE_BYTES;
@@ -96,11 +106,11 @@ impl KvMachine {
             else {
                 break;
             };
-            // Deferred entries wait for the group's key index to load. Later entries must not overtake them.
+            // These entries must not overtake deferred ones.
             let Some(memory) = slot
                 .memory
                 .try_write()
-                .filter(|_| slot.deferred.lock().is_clear())
+                .filter(|_| slot.deferred.lock().allows_direct_apply())
             else {
                 break;
             };
@@ -109,7 +119,7 @@ impl KvMachine {
                     if !matches!(memory, Memory::Loaded(group) if is_light(group, entry)) {
                         break;
                     }
-                    outcomes.push(inner.apply_to_outcome(
+                    outcomes.push(inner.apply_or_halt(
                         id,
                         memory,
                         entry,
@@ -155,8 +165,8 @@ pub(super) struct Halt {
 pub(super) type Halted = BTreeMap<GroupId, Halt>;
 
 impl Inner {
-    /// Applies at least the first entry of a run, under the group's write lock. `response_budget` holds the bytes that the group's
-    /// responses may still take.
+    /// Applies a run under the group's write lock, and appends one outcome for each entry that it handles. It handles at least one
+    /// entry, and stops early after `RUN_BYTES`. `response_budget` holds the bytes that the group's responses may still take.
     fn apply_run(
         &self,
         run: &[(GroupId, Entry)],
@@ -164,9 +174,9 @@ impl Inner {
         halted: &mut Halted,
         outcomes: &mut Outputs<ApplyOutcome>,
     ) -> Result<(), KvError> {
-        let id = run[0].0;
+        let (id, _) = run[0];
         let slot = self.find_or_create_slot(id);
-        // An entry of an earlier call may have been deferred (see below), and may have failed since. Its error is reported now.
+        // An entry that an earlier call deferred may have failed since. That call has returned, so the error is reported now.
         let deferred_error = slot.deferred.lock().error();
         if let Some(error) = deferred_error {
             outcomes.extend(run.iter().map(|_| Err(error.clone())));
@@ -176,7 +186,7 @@ impl Inner {
             outcomes.extend(run.iter().map(|_| Err(halt.error.clone())));
             return Ok(());
         }
-        // If waiting for this group would delay the others, the entries are deferred: queued, and applied later.
+        // The entries are deferred if waiting for this group would delay the others.
         let Some(memory) = self.lock_or_defer(id, &slot, run) else {
             let skipped = |(group, entry): &(GroupId, Entry)| ApplyOutcome {
                 group: *group,
@@ -195,7 +205,7 @@ impl Inner {
             let (unstored_limit, started_at) =
                 (unstored_bytes_of(memory) + RUN_BYTES, Instant::now());
             for (_, entry) in run {
-                outcomes.push(self.apply_to_outcome(id, memory, entry, response_budget, halted)?);
+                outcomes.push(self.apply_or_halt(id, memory, entry, response_budget, halted)?);
                 if unstored_bytes_of(memory) >= unstored_limit {
                     break;
                 }
@@ -248,9 +258,10 @@ impl Inner {
         drop(memory);
     }
 
-    /// Applies one entry, and publishes any change of the group's name or port. The inner error halts the group, and is recorded in
-    /// `halted`; the outer error is a failure of the store.
-    pub(super) fn apply_to_outcome(
+    /// Applies one entry, and publishes its effects: a consistency check, or a change of the group's name or port.
+    ///
+    /// A `GroupError` halts the group, and is also recorded in `halted`. A `KvError` is a failure of the store.
+    pub(super) fn apply_or_halt(
         &self,
         id: GroupId,
         memory: &mut Memory,
@@ -261,7 +272,7 @@ impl Inner {
         if let Some(halt) = halted.get(&id) {
             return Ok(Err(halt.error.clone()));
         }
-        match self.apply_one(id, memory, entry, response_budget) {
+        match self.apply_or_discard(id, memory, entry, response_budget) {
             Ok(result) => {
                 // The task that compares the replicas' checksums receives each applied consistency check.
                 if let Ok(Response::Checked(check)) = result {
@@ -269,6 +280,7 @@ impl Inner {
                 }
                 match (&result, memory.opened_group()) {
                     (Ok(Response::Named), Some(group)) => self.publish_name_and_port(group),
+                    // `Response::None` is also the response to a change of the port.
                     (Ok(Response::None), Some(group)) => self.ports.update(id, group.options.port),
                     _ => {} // the entry changes neither the name nor the port
                 }
@@ -291,13 +303,13 @@ impl Inner {
     }
 
     /// Applies one entry, and catches any panic. Discards the group's memory if the entry was only partly applied.
-    fn apply_one(
+    fn apply_or_discard(
         &self,
         id: GroupId,
         memory: &mut Memory,
         entry: &Entry,
         response_budget: &mut usize,
-    ) -> Result<Result<Response, Refusal>, StateError<KvError>> {
+    ) -> Result<EntryResult, StateError<KvError>> {
         if matches!(memory, Memory::Absent | Memory::Loading(_)) {
             self.load_or_create(id, memory)?;
         }
@@ -316,18 +328,19 @@ impl Inner {
             change_count: 0,
             budget: ResponseBudget::new(*response_budget),
         };
-        let (error, is_partly_applied) = match contain_panic(|| apply_entry(&mut writer, entry)) {
-            Ok(Ok(result)) => {
-                // A response that exceeds the budget is omitted. The request has still taken effect.
-                let Some(remaining) = writer.budget.remaining() else {
-                    return Ok(result.map(|_| Response::Unanswered));
-                };
-                *response_budget = remaining;
-                return Ok(result);
-            }
-            Ok(Err(error)) => (error.into(), writer.change_count > 0),
-            Err(panic) => (panic.into(), true),
-        };
+        let (error, is_partly_applied) =
+            match contain_panic(|| decode_and_execute(&mut writer, entry)) {
+                Ok(Ok(result)) => {
+                    // A response that exceeds the budget is omitted. The request has still taken effect.
+                    let Some(remaining) = writer.budget.remaining() else {
+                        return Ok(result.map(|_| Response::Unanswered));
+                    };
+                    *response_budget = remaining;
+                    return Ok(result);
+                }
+                Ok(Err(error)) => (error.into(), writer.change_count > 0),
+                Err(panic) => (panic.into(), true),
+            };
         if is_partly_applied {
             *memory = Memory::Discarded;
         }
@@ -344,8 +357,8 @@ impl Inner {
         }
     }
 
-    /// Loads a group so that entries can be applied. A group that has lost its state starts empty: either the log has all entries
-    /// from index 1 on, or the first entry fails with [`KvError::Gap`].
+    /// Loads a group so that entries can be applied. A group that has lost its stored state (`BeingRestored`) starts empty. The replay
+    /// rebuilds that state if the log still begins at index 1. Otherwise the first entry fails with [`KvError::Gap`].
     fn load_or_create(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         let loaded = self
             .store
@@ -363,24 +376,26 @@ impl Inner {
 
 /// Whether an entry needs the key index, which an idle group does not have in memory.
 ///
-/// No-op entries, lease checkpoints, consistency checks and repeated compactions do not need it, so the group can stay idle. The
-/// exception is a group with an unfinished *sweep*, the removal of compacted changes from the index: a consistency check then needs
-/// the index to compute the group's checksum.
-pub(super) fn needs_keys(group: &Group, entry: &Entry) -> bool {
-    let is_command = entry.kind == EntryKind::Normal;
-    match is_command.then(|| decode_operation(entry.payload.clone())) {
-        Some(Ok(Some(Operation::Request { request, .. }))) => {
-            is_edit(group, &request) || group.has_unfinished_sweep()
+/// No-op entries do not need the index, so the group can stay idle. The same holds for requests that change no state, except during a
+/// *sweep* (the removal of compacted changes from the index). A consistency check then needs the index for the group's checksum.
+pub(super) fn needs_key_index(group: &Group, entry: &Entry) -> bool {
+    if entry.kind != EntryKind::Normal {
+        return false;
+    }
+    match decode_operation(entry.payload.clone()) {
+        Ok(Some(Operation::Request { request, .. })) => {
+            may_change_state(group, &request) || group.has_unfinished_sweep()
         }
-        Some(Ok(Some(Operation::Options(_) | Operation::Fence(..)))) => true,
-        Some(Ok(None) | Err(_)) | None => false,
+        Ok(Some(Operation::Options(_) | Operation::Fence(..))) => true,
+        Ok(None) | Err(_) => false,
     }
 }
 
-/// Whether a request may change the group's state, so that it needs the key index and a later checkpoint.
+/// Whether a request may change the group's replicated state, so that it needs the key index and a later checkpoint.
 ///
-/// An expiry of lease 0 is not a real expiry: it encodes a lease checkpoint (see `apply_entry`).
-fn is_edit(group: &Group, request: &Request) -> bool {
+/// An expiry of lease 0 changes no such state. It encodes a *lease checkpoint*: a log entry with the ages of the leases, which is
+/// unrelated to the checkpoints of the store.
+fn may_change_state(group: &Group, request: &Request) -> bool {
     match request {
         Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. }) => false,
         Request::Compact(to) | Request::AutoCompact(to) => to.revision > group.state.compacted,
@@ -388,11 +403,8 @@ fn is_edit(group: &Group, request: &Request) -> bool {
     }
 }
 
-/// Applies one entry. An outer error halts the group before the entry; an inner error is the entry's result.
-fn apply_entry(
-    writer: &mut Writer<'_>,
-    entry: &Entry,
-) -> Result<Result<Response, Refusal>, KvError> {
+/// Decodes and executes one entry. After a `KvError` the entry does not count as applied.
+fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryResult, KvError> {
     let (group, index) = (writer.group.id, entry.index);
     let applied = writer.group.state.applied;
     if index <= applied {
@@ -435,7 +447,7 @@ fn apply_entry(
                 caller,
                 request,
                 is_large,
-            })) => writer.request(&caller, request, is_large),
+            })) => writer.execute_request(&caller, request, is_large),
             Ok(Some(Operation::Options(change))) => {
                 writer.change_options(change).map_err(Into::into)
             }
@@ -463,7 +475,7 @@ fn apply_entry(
 
 impl Writer<'_> {
     /// Checks a request against alarms and permissions, and executes it. `is_large` selects the higher limit for a transaction.
-    fn request(
+    fn execute_request(
         &mut self,
         caller: &Caller,
         request: Request,
@@ -471,7 +483,7 @@ impl Writer<'_> {
     ) -> Result<Response, KvError> {
         self.check_client_alarms(&request)?;
         self.check_caller(caller, &request)?;
-        if is_edit(self.group, &request) {
+        if may_change_state(self.group, &request) {
             self.group.unstored.record_edit();
         }
         if matches!(

@@ -2,6 +2,13 @@
 //!
 //! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
 //! in-memory map from keys to revisions, which is loaded on demand.
+//!
+//! Two of the uses have a soft and a hard limit:
+//!
+//! | Use | Above the soft limit | Above the hard limit |
+//! |---|---|---|
+//! | Indexes | `indexes`: idle indexes are unloaded sooner. | `index_hard_limit`: a load evicts other indexes, idle or not. |
+//! | Unstored changes | `checkpoint_threshold`: checkpoints begin. | `unstored_hard_limit`: the applying of entries pauses. |
 
 use std::sync::atomic::Ordering;
 
@@ -9,18 +16,18 @@ use super::KvMachine;
 use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
-/// The memory limit at which one request may delete [`MAX_DELETED_KEYS`] keys. A higher limit allows proportionally more keys.
-/// The value corresponds to 1 GiB of the node's `--memory`.
+/// Up to this memory limit, one request may delete [`MAX_DELETED_KEYS`] keys. A higher limit allows proportionally more keys. The
+/// machine gets this limit on a node with 1 GiB of `--memory`.
 const MEMORY_FOR_MAX_DELETION: u64 = 512 << 20;
 
-/// Shares of the machine's memory, in bytes.
+/// The shares of the machine's memory, in bytes, and the limits for deletions that follow from that memory.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Budget {
     /// Indexes of keys. The indexes of idle groups are unloaded to stay below this share.
     pub indexes: usize,
     /// Cached values.
     pub values: usize,
-    /// Changes that wait for a checkpoint.
+    /// Unstored changes. This share bounds their soft limit. Their hard limit can be up to twice the share.
     pub unstored: usize,
     /// One group's committed entries that wait for its index to load. Above this share, the applying of entries pauses.
     pub deferred: usize,
@@ -37,8 +44,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Divides a memory limit: half goes to the indexes, and several other shares have fixed upper bounds. While checkpoints lag,
-    /// unstored changes can take twice their share.
+    /// Divides a memory limit: half goes to the indexes, and several other shares have fixed upper bounds.
     pub fn of(memory: u64) -> Self {
         let deleted_keys = memory
             .max(MEMORY_FOR_MAX_DELETION)
@@ -68,7 +74,7 @@ impl Budget {
     }
 
     /// Returns the hard limit for all indexes together. Above it, loading an index evicts other indexes even if they are not idle.
-    pub fn index_limit(self) -> usize {
+    pub fn index_hard_limit(self) -> usize {
         self.indexes + self.indexes / 2
     }
 
@@ -78,7 +84,7 @@ impl Budget {
     }
 
     /// Returns the number of unstored bytes above which the applying of entries pauses.
-    pub fn apply_limit(self, checkpoint_threshold: usize) -> usize {
+    pub fn unstored_hard_limit(self, checkpoint_threshold: usize) -> usize {
         checkpoint_threshold + self.unstored.min(56 * MIB)
     }
 }

@@ -35,10 +35,10 @@ use crate::store::Batch;
 const MAX_RECENT_BYTES: usize = 1 << 20;
 /// How long a stopping node writes checkpoints. The next start replays the remaining entries.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
-/// The maximum number of small groups for which a stopping node writes a checkpoint. A node with few groups thus has nothing to
-/// replay.
+/// The maximum number of small groups for which a stopping node writes a checkpoint. On a node with few groups, this covers all of
+/// them, so the next start has nothing to replay.
 const MAX_SMALL_GROUPS_AT_STOP: usize = 32;
-/// The size up to which a group counts as small; see [`KvMachine::small_group_bytes`].
+/// The size up to which a group counts as small at a stop. It is also the upper bound of [`KvMachine::small_group_bytes`].
 const SMALL_GROUP_BYTES: u64 = 1 << 20;
 
 /// Everything that has changed in a group since its last checkpoint.
@@ -59,9 +59,12 @@ struct Delta {
 
 impl Delta {
     /// Collects a group's unstored state. Returns `None` if there is nothing to write.
-    fn take(group: &mut Group) -> Option<Self> {
+    ///
+    /// The changes of keys stay unstored in the group until `mark_stored`. The settings and the lease checkpoint count as stored at
+    /// once, so a failed write must be followed by `mark_unstored`.
+    fn collect(group: &mut Group) -> Option<Self> {
         let applied = group.state.applied;
-        let has_unstored_state = applied > Index::ZERO && group.unstored.has_any(applied);
+        let has_unstored_state = applied > Index::ZERO && group.unstored.lags_behind(applied);
         has_unstored_state.then(|| Self {
             summary: group.summary(),
             edit_count: group.unstored.edits(),
@@ -115,7 +118,7 @@ impl Delta {
 
     /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes for watchers.
     fn mark_stored(&self, group: &mut Group, recent_bytes: usize) {
-        // Changes that became obsolete during the write stay in the list, for the next checkpoint.
+        // The delta has the first part of the group's list. The rest became obsolete during the write, and waits for the next checkpoint.
         group.obsolete_changes = group
             .obsolete_changes
             .split_off(self.obsolete_changes.len());
@@ -198,9 +201,10 @@ impl KvMachine {
         Ok(jobs::for_each(&to_store, checkpoint_if_time_remains)?)
     }
 
-    /// Returns the size up to which a group counts as small. The checkpoint or snapshot of a small group spends most of its time on
-    /// disk syncs. The engine therefore handles dozens of small groups at once and holds them in memory, so the size is lower on a
-    /// node with little memory.
+    /// Returns the size up to which the Raft engine treats a group's snapshot as small.
+    ///
+    /// The checkpoint or snapshot of a small group spends most of its time on disk syncs, so the engine handles dozens of small groups
+    /// at once. It holds all of them in memory, which is why the size is lower on a node with little memory.
     pub(crate) fn small_group_bytes(&self) -> u64 {
         SMALL_GROUP_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
@@ -214,7 +218,7 @@ impl Inner {
             return Ok(());
         };
         let _checkpoint_lock = slot.checkpoint_lock.lock();
-        let Some(mut delta) = slot.with_group_mut(Delta::take).flatten() else {
+        let Some(mut delta) = slot.with_group_mut(Delta::collect).flatten() else {
             return Ok(());
         };
         match self.write_delta(id, &mut delta) {
@@ -235,7 +239,7 @@ impl Inner {
     /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned
     /// as an error, and halts the group only at the next checkpoint.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
-        let Some(mut delta) = Delta::take(group) else {
+        let Some(mut delta) = Delta::collect(group) else {
             return Ok(());
         };
         let written = self.write_delta(group.id, &mut delta);
@@ -246,13 +250,14 @@ impl Inner {
         written
     }
 
-    /// Runs `capture` on a group under its lock, to take the state for a snapshot or backup. The captured state keeps the group's
-    /// unstored changes in memory until the snapshot or backup is written. `key_index` says whether `capture` needs the group's
-    /// index of keys.
+    /// Runs `capture` on a group under its lock, to take a view of its state for a snapshot or a backup. `key_index` says whether
+    /// `capture` needs the group's index of keys.
     ///
-    /// If those changes alone exceed the budget for the unstored changes of all groups, a checkpoint stores them first. Without
-    /// that checkpoint: 1. a backup keeps the changes of a large deletion in memory; 2. a later checkpoint stores them, so the next
-    /// large deletion is admitted; 3. the node runs out of memory, and the kernel kills it.
+    /// The view keeps the group's unstored changes in memory for as long as it exists. If these changes exceed the budget of all groups
+    /// together, a checkpoint therefore stores them first. Without that checkpoint:
+    /// 1. A backup takes a view, which keeps the changes of a large deletion in memory.
+    /// 2. A later checkpoint stores these changes. They no longer count as unstored, although the view still holds them.
+    /// 3. The node admits the next large deletion, runs out of memory, and is killed by the kernel.
     pub(super) fn capture_state<T>(
         &self,
         id: GroupId,
@@ -310,13 +315,13 @@ impl Inner {
     pub(super) fn has_too_much_unstored(&self) -> bool {
         let limit = self
             .budget
-            .apply_limit(self.scheduler.checkpoint_threshold());
+            .unstored_hard_limit(self.scheduler.checkpoint_threshold());
         self.unstored_bytes.load(Ordering::Relaxed) > limit
     }
 
     /// Writes checkpoints on the thread that applies entries, until the unstored changes fit their limit. The group with the most
     /// unstored bytes is first. On a full disk the call waits for free space.
-    pub(super) fn limit_unstored(&self) -> Result<(), StoreError> {
+    pub(super) fn checkpoint_until_within_limit(&self) -> Result<(), StoreError> {
         self.wake_scheduler_if_needed();
         self.store.space.retry_while_full(|| {
             while self.has_too_much_unstored() {

@@ -4,6 +4,8 @@
 //! comparison, and in later checks each member reports a hash of its state at that entry. In a comparison of *digests* (the
 //! checksums over all rows of a group), that hash is called the member's *fingerprint*.
 //!
+//! The alarm belongs to one member, but is part of the replicated state, so every member knows which members have it.
+//!
 //! The methods that never wait read flags in the group's *slot*, which keeps copies of the group's state outside its lock.
 
 use std::collections::BTreeSet;
@@ -27,7 +29,7 @@ use crate::txn::Writer;
 /// overflow during the replay after a start. It then drops the oldest checks, and later comparisons make up for them.
 pub(super) const MAX_PENDING_CHECKS: usize = 4096;
 
-/// The groups that applied a check while there was no subscriber.
+/// The groups that applied a check while the channel had no subscriber, as during the replay at a start.
 pub(super) type MissedChecks = Mutex<BTreeSet<GroupId>>;
 
 /// An applied log entry in which a member begins a comparison or reports its hash.
@@ -47,15 +49,16 @@ impl KvMachine {
         self.inner.checks.subscribe()
     }
 
-    /// Takes the groups that applied a check before [`Self::checks`] was called.
+    /// Takes the groups that applied a check while no subscriber of [`Self::checks`] existed.
     #[doc(hidden)]
     pub fn take_missed_checks(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut *self.inner.missed_checks.lock())
     }
 
-    /// Returns each of `groups` that is loaded, with its newest revision and whether a member has the CORRUPT alarm. A group is
-    /// loaded if its index of keys is in memory. The other groups are skipped: a group that was not used since the node started has
-    /// not changed either.
+    /// Returns those of `groups` whose index of keys is in memory. Each item has the group's id, its newest revision, and whether any
+    /// member has the CORRUPT alarm.
+    ///
+    /// The other groups are idle and are skipped. A write would have loaded the index, so they have not changed recently.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
         let describe = |group: &Group| {
@@ -70,8 +73,8 @@ impl KvMachine {
             .collect()
     }
 
-    /// Returns the groups that were opened, restored or changed since their last comparison of digests, or in which a member has
-    /// the CORRUPT alarm. Never waits.
+    /// Returns the groups that need a comparison of digests: those that have changed since their last one, that are *unverified* (see
+    /// `Self::is_unverified`), or in which any member has the CORRUPT alarm. Never waits.
     pub fn uncompared(&self) -> Vec<GroupId> {
         let slots = self.inner.slots.read();
         let to_compare = slots.iter().filter(|(_, slot)| {
@@ -80,8 +83,8 @@ impl KvMachine {
         to_compare.map(|(id, _)| *id).collect()
     }
 
-    /// Whether a group was not compared since this node opened or restored it. Only this node knows that; the group's leader does
-    /// not. Never waits.
+    /// Whether this node has read a group from its store or from a snapshot, and has not compared it since. The group's leader cannot
+    /// know that another member needs a comparison for this reason. Never waits.
     pub fn is_unverified(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);

@@ -4,7 +4,11 @@
 //! replica does that work, while the other groups that share its thread wait. The work is therefore counted before the request is
 //! proposed, so that it can be refused or charged to the rate limit. A committed entry is never refused because of its cost.
 //!
-//! The unit of work is a visit of one key (`Work::looks`). A request's *reach* is the keys, leases and users that it touches.
+//! The estimate has two stages:
+//! 1. `KvMachine::reach` extracts the request's *reach*: the key ranges, leases and users that it touches. A cheap request has none.
+//! 2. `KvMachine::work` *counts* the work: it walks those ranges in the group's in-memory index of keys, and reads no values.
+//!
+//! The unit of work is the *visit* of one key (`Work::looks`).
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -31,12 +35,12 @@ use crate::work::Work;
 
 /// The maximum number of key visits by the ranges of one transaction. If a group has more keys than this, the maximum is the
 /// group's number of keys. Tests use a small limit.
-const MAX_TXN_KEYS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
+const MAX_TXN_VISITS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// The cost of fetching one value from the disk, in key visits.
-const KEYS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
+const VISITS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 /// The cost of one value of a sorted range, in key visits. It is low because etcd's lock recipe sorts all waiters in a transaction,
 /// which must not be refused.
-const KEYS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
+const VISITS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one such read.
 const MAX_UNCOUNTED_READS: usize = 1;
 /// Keys of at most this length reach `MAX_DELETED_KEYS` before they can exceed `MAX_DELETED_BYTES`.
@@ -73,24 +77,26 @@ struct Range {
 /// How a request uses the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyUse {
-    /// The keys are read from the in-memory index, and up to this many values are returned. Responses have their own size limit.
-    Return(u64),
-    /// The response returns the last `limit` keys. The count visits keys in ascending order, so it does not know which are the
-    /// last. It estimates `limit` times the `largest` value size so far, but at most `total`, the total size so far.
+    /// The keys are read from the index, and the values of the first `max_values` are returned. Responses have their own size limit.
+    Return { max_values: u64 },
+    /// The values of the last `limit` keys are returned. The count visits keys in ascending order, so it does not know which are the
+    /// last. It estimates their size as `limit * largest`, but at most `total`.
     ReturnLast {
         limit: u64,
+        /// The size of the largest value that was counted so far.
         largest: u64,
+        /// The size of all values that were counted so far.
         total: u64,
     },
-    /// All values are fetched, whether or not they are returned. Each costs this many key visits.
-    Fetch(u64),
-    /// The keys are deleted, and up to this many of their values are returned.
-    Delete(u64),
+    /// All values are fetched, whether or not they are returned.
+    Fetch { visits_per_value: u64 },
+    /// The keys are deleted, and the values of the first `max_values` are returned.
+    Delete { max_values: u64 },
     /// A put keeps the existing value, which is written again.
     Copy,
 }
 
-/// A function that runs one step of a count under the group's read lock.
+/// A function that runs its argument, one step of a count, under the group's read lock.
 type WithGroup<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
 
 impl KvMachine {
@@ -115,32 +121,33 @@ impl KvMachine {
         self.keep_if_costly(id, reach)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only key visits count. Fetching
-    /// the values blocks no other request, and the time that it takes on its thread is charged separately.
+    /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only the key visits of its ranges
+    /// count. Such a transaction blocks no other request while it fetches values, and that time is charged separately.
     pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
+        // An empty `end` means a single key, whose visit is not worth counting.
         reach.ranges.retain(|range| !range.end.is_empty());
         for range in &mut reach.ranges {
-            range.usage = KeyUse::Return(0);
+            range.usage = KeyUse::Return { max_values: 0 };
         }
         // In the worst case each range visits all keys. Counting is needed only if that could exceed the limit.
         let max_visits = self
             .key_count_bound(id)
             .saturating_mul(reach.ranges.len() as u64);
-        (max_visits > MAX_TXN_KEYS).then_some(reach)
+        (max_visits > MAX_TXN_VISITS).then_some(reach)
     }
 
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
-        // A lease has limits for the number and for the total size of its keys. A group with few keys cannot reach the first limit,
-        // and only long keys can reach the second, so short keys need no check.
+        // A lease may have `MAX_DELETED_KEYS` keys, with `MAX_DELETED_BYTES` in total. If the whole group has fewer keys than that, only
+        // a long key can make a lease exceed a limit. The attachments of short keys then need no check.
         if !reach.lease_attachments.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.lease_attachments.retain(|(_, key)| is_long(key));
         }
         let is_more_than_a_get =
-            |range: &Range| !range.end.is_empty() || matches!(range.usage, KeyUse::Fetch(_));
+            |range: &Range| !range.end.is_empty() || matches!(range.usage, KeyUse::Fetch { .. });
         let needs_counting = reach.ranges.len() > MAX_UNCOUNTED_READS
             || reach.ranges.iter().any(is_more_than_a_get)
             || !reach.lease_attachments.is_empty()
@@ -175,9 +182,11 @@ impl KvMachine {
         let Memory::Loaded(group) = &*slot.memory.try_read()? else {
             return None;
         };
-        let steps = Cell::new(0);
+        let step_count = Cell::new(0);
         let counted = reach.count(self.inner.budget, &|step| {
-            if steps.replace(steps.get() + 1) == MAX_NONBLOCKING_STEPS {
+            let earlier_steps = step_count.replace(step_count.get() + 1);
+            // This error only ends the count. It becomes `None` below.
+            if earlier_steps == MAX_NONBLOCKING_STEPS {
                 return Err(KvError::Interrupted);
             }
             step(group);
@@ -212,7 +221,7 @@ impl Reach {
         if put.ignore_value {
             self.add(&put.key, &Bytes::new(), KeyUse::Copy);
         } else if put.prev_kv {
-            self.add(&put.key, &Bytes::new(), KeyUse::Return(1));
+            self.add(&put.key, &Bytes::new(), KeyUse::Return { max_values: 1 });
         }
         if put.lease != 0 {
             self.lease_attachments.push((put.lease, put.key.clone()));
@@ -221,25 +230,41 @@ impl Reach {
 
     fn add_deletion(&mut self, delete: &DeleteRangeRequest) {
         if delete.prev_kv {
-            self.add(&delete.key, &delete.range_end, KeyUse::Delete(u64::MAX));
+            self.add(
+                &delete.key,
+                &delete.range_end,
+                KeyUse::Delete {
+                    max_values: u64::MAX,
+                },
+            );
         } else if !delete.range_end.is_empty() {
-            self.add(&delete.key, &delete.range_end, KeyUse::Delete(0));
+            self.add(
+                &delete.key,
+                &delete.range_end,
+                KeyUse::Delete { max_values: 0 },
+            );
         }
     }
 
     fn add_range(&mut self, range: &RangeRequest) {
         // A limit of 0, or a negative limit, means that all keys are returned.
         let usage = match u64::try_from(range.limit) {
-            _ if range.count_only => KeyUse::Return(0),
-            _ if has_filters(range) => KeyUse::Fetch(KEYS_PER_VALUE),
-            _ if reads_all_values(range) => KeyUse::Fetch(KEYS_PER_SORTED_VALUE),
+            _ if range.count_only => KeyUse::Return { max_values: 0 },
+            _ if has_filters(range) => KeyUse::Fetch {
+                visits_per_value: VISITS_PER_VALUE,
+            },
+            _ if reads_all_values(range) => KeyUse::Fetch {
+                visits_per_value: VISITS_PER_SORTED_VALUE,
+            },
             Ok(limit @ 1..) if descends(range) => KeyUse::ReturnLast {
                 limit,
                 largest: 0,
                 total: 0,
             },
-            Ok(limit @ 1..) => KeyUse::Return(limit),
-            Ok(0) | Err(_) => KeyUse::Return(u64::MAX),
+            Ok(limit @ 1..) => KeyUse::Return { max_values: limit },
+            Ok(0) | Err(_) => KeyUse::Return {
+                max_values: u64::MAX,
+            },
         };
         let at = if range.revision > 0 {
             range.revision
@@ -256,10 +281,16 @@ impl Reach {
                 self.add(
                     &compare.key,
                     &compare.range_end,
-                    KeyUse::Fetch(KEYS_PER_VALUE),
+                    KeyUse::Fetch {
+                        visits_per_value: VISITS_PER_VALUE,
+                    },
                 );
             } else if !compare.range_end.is_empty() {
-                self.add(&compare.key, &compare.range_end, KeyUse::Return(0));
+                self.add(
+                    &compare.key,
+                    &compare.range_end,
+                    KeyUse::Return { max_values: 0 },
+                );
             }
         }
         for op in txn.success.iter().chain(&txn.failure) {
@@ -273,15 +304,15 @@ impl Reach {
         }
     }
 
-    /// Returns the size limit for the previous values in a deletion's response, or `None` if the request does more than delete.
+    /// Returns the size limit for the deleted values (`prev_kv`) in the response. Returns `None` unless all ranges are deletions.
     #[doc(hidden)]
     pub fn most_previous_bytes(&self) -> Option<usize> {
-        let deletes = |range: &Range| matches!(range.usage, KeyUse::Delete(_));
+        let deletes = |range: &Range| matches!(range.usage, KeyUse::Delete { .. });
         (self.auth_change.is_none() && self.ranges.iter().all(deletes))
             .then_some(MAX_RESPONSE_BYTES)
     }
 
-    /// Counts the work in steps, and releases the group's lock between them. Fails as soon as a limit is exceeded.
+    /// Counts the work in steps, each of which `with_group` runs under the group's lock. Fails as soon as a limit is exceeded.
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
         let mut initial_counter = Ok(WorkCounter::default());
         with_group(&mut |group| initial_counter = self.count_leases_and_auth(group))?;
@@ -331,7 +362,7 @@ impl Reach {
         Ok(WorkCounter {
             work,
             fetched_bytes: 0,
-            max_visits: MAX_TXN_KEYS.max(group.keys.count()),
+            max_visits: MAX_TXN_VISITS.max(group.keys.count()),
         })
     }
 }
@@ -362,14 +393,14 @@ impl WorkCounter {
             let Some(bytes) = key.bytes_at(at) else {
                 continue;
             };
-            if matches!(usage, KeyUse::Delete(_)) {
+            if matches!(usage, KeyUse::Delete { .. }) {
                 work.deleted += 1;
                 work.deleted_bytes += name.len() as u64;
             }
             match usage {
-                KeyUse::Return(0) | KeyUse::Delete(0) => {} // no more values are returned
-                KeyUse::Return(values_left) | KeyUse::Delete(values_left) => {
-                    *values_left -= 1;
+                KeyUse::Return { max_values: 0 } | KeyUse::Delete { max_values: 0 } => {} // no more values are returned
+                KeyUse::Return { max_values } | KeyUse::Delete { max_values } => {
+                    *max_values -= 1;
                     work.read_bytes += bytes;
                 }
                 KeyUse::ReturnLast {
@@ -382,7 +413,7 @@ impl WorkCounter {
                     (*largest, *total) = (bytes.max(*largest), *total + bytes);
                     work.read_bytes += limit.saturating_mul(*largest).min(*total);
                 }
-                KeyUse::Fetch(visits_per_value) => {
+                KeyUse::Fetch { visits_per_value } => {
                     work.looks += *visits_per_value;
                     work.read_bytes += bytes;
                     self.fetched_bytes += bytes;

@@ -70,7 +70,7 @@ impl Inner {
         slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
         let fits = || !exceeds_memory(self.competing_bytes(id, built_bytes));
         // An index is unpinned while no request is using it.
-        if self.unload_until(Slot::is_unpinned, fits) {
+        if self.unload_until(Slot::is_loaded_and_unpinned, fits) {
             return Ok(());
         }
         let cause = format!("this node lacks the memory for the index of group {id}");

@@ -1,11 +1,14 @@
 //! Reports the free space ("room") and the failures of the disk that holds the store. The node uses these reports to refuse writes
 //! before the disk is completely full, and to move leadership away from a failing disk.
 //!
-//! As the disk fills, writes are refused in this order:
-//! 1. requests that add data ([`KvMachine::lacks_room_to_grow`]);
-//! 2. the entries of groups that can commit without this node ([`KvMachine::lacks_room_to_share`]);
-//! 3. all ordinary log entries ([`KvMachine::lacks_room`]);
-//! 4. entries that may free space, in groups that cannot commit without this node ([`KvMachine::lacks_room_for`]).
+//! As the disk fills, these conditions become true one after another:
+//!
+//! | Condition | Refused from then on |
+//! |---|---|
+//! | [`KvMachine::lacks_room_to_grow`] | Requests that add data, such as puts |
+//! | [`KvMachine::lacks_room_to_share`] | *Shared* entries: those of groups that can commit without this node |
+//! | [`KvMachine::lacks_room`] | All entries, except those that may free space in a group whose quorum needs this node |
+//! | [`KvMachine::lacks_room_for`], for a group that needs this node | The remaining entries of that group |
 //!
 //! A *checkpoint* writes a group's in-memory changes to the store on disk. Until then, the changes are *unstored*.
 
@@ -27,12 +30,13 @@ impl KvMachine {
         &self.inner.store.space.account
     }
 
-    /// Whether the disk is too full for any command of this group, even a deletion. A group that cannot commit without this node
-    /// may use more of the disk, for commands that free space.
+    /// Whether the disk is too full for any command of this group, even a deletion. For most groups this equals `Self::lacks_room`.
+    /// A group that cannot commit without this node may use more of the disk, for commands that free space.
     #[doc(hidden)]
     pub fn lacks_room_for(&self, group: GroupId) -> bool {
         let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
-        self.lacks_room() && !(self.account().is_needed_by(group) && admits_freeing_commands())
+        let may_use_more = || self.account().is_needed_by(group) && admits_freeing_commands();
+        self.lacks_room() && !may_use_more()
     }
 
     /// Whether the disk is too full for ordinary log entries. The condition clears by itself once there is free space.
@@ -53,8 +57,8 @@ impl KvMachine {
         self.account().room(Priority::Puts)
     }
 
-    /// Whether the disk is too full for the entries of groups that can commit without this node. This happens once half of the
-    /// space that is set aside for deletions is used.
+    /// Whether the disk is too full for the entries of groups that can commit without this node. After puts are refused, some
+    /// space remains for deletions. This condition becomes true once half of that space is used.
     #[doc(hidden)]
     pub fn lacks_room_to_share(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)

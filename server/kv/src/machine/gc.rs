@@ -24,12 +24,12 @@ impl KvMachine {
     ///
     /// Files that a snapshot or a backup is reading are deleted when it ends.
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
-        // This empty read waits for any entries that are queued until the group's index is loaded.
+        // A compaction may be among the entries that are queued while the group loads. This empty read waits until they are applied.
         self.inner.read_without_index(id, |_| ())?;
         if let Some(slot) = self.inner.find_slot(id) {
             self.inner.collect_garbage(id, &slot, Effort::Complete)?;
         }
-        self.inner.read_without_index(id, |_| ()) // reports any damage that was found
+        self.inner.read_without_index(id, |_| ()) // fails if the collection has found damage
     }
 }
 
@@ -42,10 +42,10 @@ impl Inner {
         slot: &Slot,
         effort: Effort,
     ) -> Result<(), KvError> {
+        // An error of the sweep is returned only at the end. On a full disk, the sweep's checkpoint may need the space that the store's
+        // own collection frees below.
         let sweep_result = self.sweep(id, slot);
-        // The store is cleaned even after a failed sweep: on a full disk, the sweep's checkpoint may need the space that is freed.
-        //
-        // A group's instance id changes when a snapshot replaces its state. It is `None` while the group is not open.
+        // A group's instance id changes when a snapshot replaces its state. It is `None` while the group has no state in memory.
         let instance_id_of = |slot: &Slot| {
             slot.memory
                 .read()
@@ -60,10 +60,11 @@ impl Inner {
         }
         if let Err(error) = collected {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
+            // A group without state in memory cannot be halted (stopped as damaged), so the caller gets the error.
             if old_instance_id.is_none() {
                 return Err(error.into());
             }
-            // If the instance has changed, the error belongs to files that were replaced meanwhile.
+            // If the instance has changed, the error is ignored: it belongs to files that a snapshot has replaced meanwhile.
             if instance_id_of(slot) == old_instance_id {
                 halt_if_damaged(id, slot, error)?;
             }

@@ -213,7 +213,7 @@ impl KvMachine {
             is_unchanged.then(|| {
                 let is_visible_change = |change: &&Arc<Change>| {
                     let key = group.keys.get(&change.kv.key);
-                    key.is_some_and(|key| key.is_visible(change.revision, part.compacted))
+                    key.is_some_and(|key| key.survives_compaction(change.revision, part.compacted))
                 };
                 changes.iter().filter(is_visible_change).collect::<Vec<_>>()
             })

@@ -7,6 +7,9 @@
 //! A *new* watcher fails if its start revision is compacted. An *existing* watcher, which has received all earlier changes, still
 //! gets compacted changes as long as they are in memory.
 //!
+//! A change's *predecessor* is the previous change of the same key. Its *previous state* is the key's value before its transaction.
+//! The two differ if one transaction changes a key twice.
+//!
 //! A group's *slot* holds its in-memory state and its locks.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
@@ -42,6 +45,7 @@ pub struct CompactedAt(
     pub i64,
 );
 
+/// The result for a watcher. A method that can also fail on this node wraps it in a second `Result`, with a `KvError`.
 type ChangesResult = Result<Changes, CompactedAt>;
 
 /// Either a result that was found in memory, or the view of the store from which it must be read.
@@ -76,8 +80,8 @@ impl KvMachine {
     /// Returns the first few MiB of the changes from a revision on, for a new watcher. Never waits: returns `None` if they are
     /// not all in memory, or while the group is being changed.
     pub fn changes_now(&self, id: GroupId, from: i64) -> Option<ChangesResult> {
-        self.try_changes(id, |group| {
-            for_new_watcher(group, from, MAX_NONBLOCKING_BYTES)
+        self.try_read_memory(id, |group| {
+            read_memory_for_new_watcher(group, from, MAX_NONBLOCKING_BYTES)
         })
     }
 
@@ -87,14 +91,14 @@ impl KvMachine {
         id: GroupId,
         from: i64,
     ) -> Option<ChangesResult> {
-        self.try_changes(id, |group| {
-            for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
+        self.try_read_memory(id, |group| {
+            read_memory_for_existing_watcher(group, from, MAX_NONBLOCKING_BYTES)
         })
     }
 
     /// Runs `read_from_memory` on a group. Returns `None` if the group is not available at once, or this member has the CORRUPT
     /// alarm.
-    fn try_changes(
+    fn try_read_memory(
         &self,
         id: GroupId,
         read_from_memory: impl Fn(&Group) -> Option<ChangesResult>,
@@ -128,11 +132,11 @@ impl KvMachine {
         self.changes_where(id, from, is_new, max_bytes, &mut |_, _, _| true)
     }
 
-    /// Works like [`Self::changes`], but returns only the changes that `is_wanted` accepts. Unless `is_new` is set, the watcher has
-    /// received all changes before `from`, and also gets compacted changes that are still in memory.
+    /// Works like [`Self::changes`], but returns only the changes that `is_wanted` accepts. `is_new` is true for a new watcher. It is
+    /// false for an existing one, which has received all changes before `from`, and also gets compacted changes that are in memory.
     ///
-    /// `is_wanted` gets the revision, the key and the size of each change before [`Changes::next`], in order. The store keeps a
-    /// long value in a separate row, which is not read for a rejected change.
+    /// `is_wanted` gets the revision, the key and the size of every change that the batch covers, in order. The store keeps a long
+    /// value in a separate row, which is not read for a rejected change.
     pub fn changes_where(
         &self,
         id: GroupId,
@@ -142,9 +146,9 @@ impl KvMachine {
         is_wanted: &mut dyn FnMut(i64, &Bytes, usize) -> bool,
     ) -> Result<ChangesResult, KvError> {
         let read_from_memory = if is_new {
-            for_new_watcher
+            read_memory_for_new_watcher
         } else {
-            for_existing_watcher
+            read_memory_for_existing_watcher
         };
         let store = &self.inner.store;
         let source = self.inner.read_without_index(id, |group| {
@@ -173,6 +177,7 @@ impl KvMachine {
         // A batch has at least one whole revision, even if `max_bytes` is 0.
         let max_bytes = max_bytes.max(1);
         let mut bytes = 0;
+        // `stored.end` is the first revision that the store lacks. A later call reads the changes from there on.
         while batch.next < stored.end && bytes < max_bytes {
             // A scan is a cached list of stored changes without their long values. Watchers that lag behind share the scans.
             let scan = slot
@@ -185,7 +190,7 @@ impl KvMachine {
                     return Ok(Ok(batch));
                 }
                 batch.next = revision + 1;
-                if is_wanted(revision, &row.key, row.bytes) {
+                if is_wanted(revision, &row.key, row.change_bytes) {
                     let change = stored
                         .view
                         .read_whole_change(row.revision, row.head.clone())?;
@@ -193,7 +198,7 @@ impl KvMachine {
                     batch.changes.push(change);
                 } else {
                     // A rejected change counts too, so that the work for one batch stays bounded.
-                    bytes += row.memory();
+                    bytes += row.memory_bytes();
                 }
             }
             batch.next = scan.revisions.end;
@@ -201,7 +206,10 @@ impl KvMachine {
         Ok(Ok(batch))
     }
 
-    /// Works like [`Self::previous_state`], but never waits. The outer `None` means that the caller must use that method instead.
+    /// Works like [`Self::previous_state`], but never waits. The result is one of these:
+    /// - `Some(Some(state))`: the previous state.
+    /// - `Some(None)`: the change has no previous state.
+    /// - `None`: the answer is not available at once, so the caller must use `previous_state`.
     #[expect(clippy::option_option, reason = "the released wrapper has this type")]
     pub(crate) fn previous_state_now(
         &self,
@@ -214,11 +222,11 @@ impl KvMachine {
         let slot = self.inner.find_slot(id)?;
         let memory = slot.memory.try_read()?;
         let group = memory.up_to_date_group()?;
-        if has_no_previous(group, change) {
+        if lacks_readable_predecessor(group, change) {
             return Some(None);
         }
         let predecessor = group.previous_change(change)?;
-        // The same transaction has changed the key twice. Only `previous_state` handles that case.
+        // A predecessor in the same transaction is not the previous state. Only `previous_state` searches further back.
         if predecessor.revision.main == change.revision.main {
             return None;
         }
@@ -235,23 +243,23 @@ impl KvMachine {
         if change.is_creation() {
             return Ok(None);
         }
-        let mut predecessor = self.previous_change(id, change)?;
+        let mut predecessor = self.fetch_predecessor(id, change)?;
         // A transaction may put a key and delete it again. Changes of the same transaction are skipped.
         let is_same_txn = |other: &mut Arc<Change>| other.revision.main == change.revision.main;
         while let Some(skipped) = predecessor.take_if(is_same_txn) {
-            predecessor = self.previous_change(id, &skipped)?;
+            predecessor = self.fetch_predecessor(id, &skipped)?;
         }
         Ok(predecessor.filter(|change| !change.is_deletion()))
     }
 
-    /// Returns the previous change of the same key, from memory or else from the store.
-    fn previous_change(
+    /// Returns a change's predecessor, from memory or else from the store.
+    fn fetch_predecessor(
         &self,
         id: GroupId,
         change: &Change,
     ) -> Result<Option<Arc<Change>>, KvError> {
         let source = self.inner.read_without_index(id, |group| {
-            if has_no_previous(group, change) {
+            if lacks_readable_predecessor(group, change) {
                 return Source::Memory(None);
             }
             match group.previous_change(change) {
@@ -268,27 +276,35 @@ impl KvMachine {
 
 /// Whether a change has no readable predecessor. As in etcd, a compacted predecessor is not returned, even if it is still in
 /// memory.
-fn has_no_previous(group: &Group, change: &Change) -> bool {
+fn lacks_readable_predecessor(group: &Group, change: &Change) -> bool {
     // A `previous` revision of 0 means that the key has no earlier change.
     change.previous.main == 0 || change.revision.main <= group.state.compacted
 }
 
 /// Returns the changes for a new watcher. A compacted start revision is an error, even if the changes are in memory. Returns `None`
 /// if the store must be read.
-fn for_new_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
-    let compacted_at = compacted_at(group, from).map(Err);
-    compacted_at.or_else(|| changes_in_memory(group, from, max_bytes).map(Ok))
+fn read_memory_for_new_watcher(
+    group: &Group,
+    from: i64,
+    max_bytes: usize,
+) -> Option<ChangesResult> {
+    let error = compaction_error(group, from).map(Err);
+    error.or_else(|| changes_in_memory(group, from, max_bytes).map(Ok))
 }
 
 /// Returns the changes for an existing watcher. A compacted start revision is an error only if the changes are not in memory.
 /// Returns `None` if the store must be read.
-fn for_existing_watcher(group: &Group, from: i64, max_bytes: usize) -> Option<ChangesResult> {
+fn read_memory_for_existing_watcher(
+    group: &Group,
+    from: i64,
+    max_bytes: usize,
+) -> Option<ChangesResult> {
     let in_memory = changes_in_memory(group, from, max_bytes).map(Ok);
-    in_memory.or_else(|| compacted_at(group, from).map(Err))
+    in_memory.or_else(|| compaction_error(group, from).map(Err))
 }
 
 /// Returns the error for a watcher that starts at `from`, if that revision is compacted.
-fn compacted_at(group: &Group, from: i64) -> Option<CompactedAt> {
+fn compaction_error(group: &Group, from: i64) -> Option<CompactedAt> {
     let compacted = group.state.compacted;
     (from < compacted).then_some(CompactedAt(compacted))
 }

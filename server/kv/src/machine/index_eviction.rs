@@ -1,5 +1,5 @@
 //! Limits the memory of indexes. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A load
-//! that would exceed the limit evicts other indexes, so that reading many idle groups one after another does not fill the memory.
+//! that would exceed the limit *evicts* (unloads) other indexes. Reading many idle groups in turn thus does not fill the memory.
 //!
 //! | Not evicted by a load | Reason |
 //! |---|---|
@@ -27,12 +27,15 @@ const BYTES_PER_CHANGE: u64 = 260;
 /// A guard that prevents a group's index from being unloaded. It does not load the index.
 #[doc(hidden)]
 #[must_use]
-pub struct IndexPin(Option<Arc<Slot>>);
+pub struct IndexPin {
+    /// The group's slot; `None` if the group is unknown on this node.
+    slot: Option<Arc<Slot>>,
+}
 
 impl IndexPin {
     /// Whether the index is in memory.
     pub fn is_loaded(&self) -> bool {
-        self.0
+        self.slot
             .as_ref()
             .is_some_and(|slot| slot.is_loaded.load(Ordering::SeqCst))
     }
@@ -40,7 +43,7 @@ impl IndexPin {
 
 impl Drop for IndexPin {
     fn drop(&mut self) {
-        if let Some(slot) = &self.0 {
+        if let Some(slot) = &self.slot {
             slot.pins.fetch_sub(1, Ordering::SeqCst);
         }
     }
@@ -66,27 +69,28 @@ impl Slot {
     }
 
     /// Whether the index is loaded, and no request has pinned it.
-    pub(super) fn is_unpinned(&self) -> bool {
+    pub(super) fn is_loaded_and_unpinned(&self) -> bool {
         self.is_loaded.load(Ordering::Relaxed) && self.pins.load(Ordering::SeqCst) == 0
     }
 
     fn is_evictable(&self) -> bool {
-        self.is_unpinned() && !self.is_thrashing.load(Ordering::Relaxed)
+        self.is_loaded_and_unpinned() && !self.is_thrashing.load(Ordering::Relaxed)
     }
 }
 
 impl Inner {
     /// Pins a group's index, and marks it as used.
     pub(super) fn pin(&self, id: GroupId) -> IndexPin {
-        IndexPin(self.find_slot(id).inspect(|slot| {
+        let slot = self.find_slot(id).inspect(|slot| {
             slot.pins.fetch_add(1, Ordering::SeqCst);
             slot.mark_index_used();
-        }))
+        });
+        IndexPin { slot }
     }
 
-    /// Whether the indexes would exceed their limit after loading another one with this number of changes.
-    pub(super) fn exceeds_index_limit(&self, changes: u64) -> bool {
-        let new_index_bytes = changes.saturating_mul(BYTES_PER_CHANGE);
+    /// Whether the indexes would exceed their limit after loading a new one. That index has `new_index_changes` puts and deletions.
+    pub(super) fn exceeds_index_limit(&self, new_index_changes: u64) -> bool {
+        let new_index_bytes = new_index_changes.saturating_mul(BYTES_PER_CHANGE);
         let (mut total_without_largest, mut largest) = (0, new_index_bytes);
         // Each iteration adds the smaller of two sizes and keeps the larger, so the largest index is never added.
         for slot in self.slots.read().values() {
@@ -94,12 +98,15 @@ impl Inner {
             total_without_largest += bytes.min(largest);
             largest = bytes.max(largest);
         }
-        total_without_largest > self.budget.index_limit() as u64
+        total_without_largest > self.budget.index_hard_limit() as u64
     }
 
-    /// Unloads the least recently used groups until an index with this number of changes fits. The caller must hold no lock.
-    pub(super) fn evict_indexes(&self, changes: u64) {
-        self.unload_until(Slot::is_evictable, || !self.exceeds_index_limit(changes));
+    /// Unloads the least recently used indexes until a new index with `new_index_changes` puts and deletions fits. With 0, the loaded
+    /// indexes only return to their limit. The caller must hold no lock.
+    pub(super) fn evict_indexes(&self, new_index_changes: u64) {
+        self.unload_until(Slot::is_evictable, || {
+            !self.exceeds_index_limit(new_index_changes)
+        });
     }
 
     /// Unloads the groups that `is_candidate` selects, least recently used first, until `fits` returns true. Returns the last
@@ -114,7 +121,8 @@ impl Inner {
         }
         let mut slots = self.all_slots();
         slots.retain(|(_, slot)| is_candidate(slot));
-        // `is_used` marks a use that is newer than `last_used`, so the groups with that flag sort last.
+        // A request only sets the flag `is_used`, which a background thread later turns into the time `last_used`. The groups with that
+        // flag were thus used most recently, and sort last.
         slots.sort_by_cached_key(|(_, slot)| {
             (slot.is_used.load(Ordering::Relaxed), *slot.last_used.lock())
         });
@@ -122,6 +130,7 @@ impl Inner {
         for (id, _) in slots.iter().filter(|(_, slot)| is_candidate(slot)) {
             let failure_message = "an index stays in memory";
             self.try_background_work(*id, failure_message, |slot| {
+                // This clears `is_used`, which would make `unload` keep the index.
                 slot.update_last_used(Instant::now());
                 // Only a group whose changes are all on disk can be unloaded, so a checkpoint writes them first.
                 self.checkpoint_if_edited(*id, slot)?;

@@ -269,7 +269,7 @@ fn mark_pending(pending: &mut PendingExpiries, group: GroupId, expiry: &LeaseExp
 /// Returns the expiries and the checkpoint that are due in a group, or `None` if there are none.
 fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
-    let tenure = clock.limit_to_current_term(tenure);
+    let tenure = clock.measured_part_of(tenure);
     let mut expiry_margin = KvMachine::LEASE_MARGIN;
     if tenure.length() < NEW_LEADER_GRACE {
         expiry_margin += NEW_LEADER_GRACE;

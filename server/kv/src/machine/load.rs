@@ -10,6 +10,9 @@
 //!        └─▶ large group: deferred, while a loader thread or a reader builds the index ───┘
 //! ```
 //!
+//! The group's `Slot` holds its locks, its deferred entries and its `Memory`. That enum says how much of the group is in memory: nothing
+//! (`Absent`), all but the index (`Idle`, or `Loading` during the load), or everything (`Loaded`).
+//!
 //! Deferred entries are applied as soon as the index is built, and before any reader sees the group.
 //!
 //! The Raft engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true
@@ -27,7 +30,7 @@ use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::GroupId;
 use parking_lot::{MutexGuard, RwLockWriteGuard};
 
-use super::apply::{Halted, needs_keys};
+use super::apply::{Halted, needs_key_index};
 use super::{Inner, KvMachine, Memory, Slot, damaged};
 use crate::error::{KvError, StoreError, is_transient};
 use crate::group::Group;
@@ -49,7 +52,8 @@ pub(super) enum KeyIndex {
 /// Entries that wait until their group is in memory.
 #[derive(Default)]
 pub(super) struct Deferred {
-    /// The waiting entries. This is `Some` while the index is being built, or is queued for that.
+    /// The waiting entries. `Some` means that a load is running or queued, even if the list is still empty. New entries must then be
+    /// deferred. `None` means that they can be applied directly.
     entries: Option<Vec<Entry>>,
     /// The total size of their payloads.
     bytes: usize,
@@ -59,9 +63,9 @@ pub(super) struct Deferred {
 }
 
 impl Deferred {
-    /// Whether no entry waits, and none has failed.
-    pub fn is_clear(&self) -> bool {
-        self.entries.is_none() && self.error().is_none()
+    /// Whether new entries can be applied directly: no load is pending, and no deferred entry has failed.
+    pub fn allows_direct_apply(&self) -> bool {
+        !self.is_load_pending() && self.error().is_none()
     }
 
     fn push(&mut self, batch: &[(GroupId, Entry)]) {
@@ -73,14 +77,22 @@ impl Deferred {
         self.entries.get_or_insert_default().extend(entries);
     }
 
-    fn is_empty(&self) -> bool {
-        self.entries.as_ref().is_none_or(Vec::is_empty)
+    /// Whether a load is running or queued.
+    fn is_load_pending(&self) -> bool {
+        self.entries.is_some()
+    }
+
+    /// Whether at least one entry waits.
+    fn has_entries(&self) -> bool {
+        self.entries
+            .as_ref()
+            .is_some_and(|entries| !entries.is_empty())
     }
 
     /// Handles a failed load. After a failure of the whole store, waiting entries stay for a retry. After any other error they
     /// are dropped, and the engine replaces the group's state.
     fn on_load_failed(&mut self, error: &KvError) {
-        let has_deferred_entries = !self.is_empty();
+        let has_deferred_entries = self.has_entries();
         let is_node_failure = matches!(error, KvError::Store(_)) && !error.is_damage();
         if has_deferred_entries && is_node_failure {
             return;
@@ -105,7 +117,7 @@ impl KvMachine {
         let slots = self.inner.slots.read();
         slots
             .get(&group)
-            .is_some_and(|slot| slot.deferred.lock().entries.is_some())
+            .is_some_and(|slot| slot.deferred.lock().is_load_pending())
     }
 
     /// Whether a group's index is in memory. If so, it stays there for some seconds, unless memory is short. Never waits.
@@ -169,7 +181,7 @@ impl Inner {
             pin.get_or_insert_with(|| self.pin(id));
             slot.on_load_requested();
             self.evict_indexes(slot.keys.load(Ordering::Relaxed));
-            self.load(id, &slot)?;
+            self.load_and_apply_deferred(id, &slot)?;
         }
     }
 
@@ -204,7 +216,7 @@ impl Inner {
     }
 
     /// Loads a group unless another thread has done so, and applies its deferred entries.
-    fn load(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
+    fn load_and_apply_deferred(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
         let mut memory = slot.memory.write();
         if matches!(
             *memory,
@@ -212,7 +224,8 @@ impl Inner {
         ) {
             return Ok(());
         }
-        // The lock order puts `checkpoint_lock` before `memory`, so waiting for it here could deadlock.
+        // `apply_deferred` writes checkpoints only if it gets this lock. The lock order puts it before `memory`, so waiting for it here
+        // could deadlock.
         let checkpoint_lock = slot.checkpoint_lock.try_lock();
         memory.transition(Memory::Loading);
         slot.refresh_copies(&memory);
@@ -222,7 +235,7 @@ impl Inner {
             slot.refresh_copies(&memory);
             let mut deferred = slot.deferred.lock();
             deferred.on_load_failed(&error);
-            if !deferred.is_empty() {
+            if deferred.has_entries() {
                 self.load_jobs.add(id); // the deferred entries need a retry, even without another reader
             }
             return Err(error);
@@ -269,13 +282,13 @@ impl Inner {
         // of the two sees the other's write.
         slot.is_loaded.store(false, Ordering::SeqCst);
         // The index is still needed while the group has changes that are not on disk, or a compaction is still deleting rows.
-        let is_idle = !slot.is_used.load(Ordering::SeqCst)
+        let can_unload = !slot.is_used.load(Ordering::SeqCst)
             && slot.pins.load(Ordering::SeqCst) == 0
             && !group.unstored.has_edits()
             && !group.has_unfinished_sweep();
         // Freeing a large index takes long, so it is dropped only after the locks are released.
-        let unloaded_index = is_idle.then(|| group.unload_keys());
-        if is_idle {
+        let unloaded_index = can_unload.then(|| group.unload_keys());
+        if can_unload {
             memory.transition(Memory::Idle);
             *slot.unloaded_at.lock() = Some(Instant::now());
         }
@@ -303,10 +316,12 @@ impl Inner {
         loop {
             let entries = {
                 let mut deferred = slot.deferred.lock();
+                // `take` leaves `None`, which ends the deferring if the list was empty.
                 let entries = deferred.entries.take().unwrap_or_default();
                 if entries.is_empty() {
                     return has_applied_entries;
                 }
+                // Entries that arrive while these are applied are deferred too.
                 deferred.entries = Some(Vec::new());
                 deferred.bytes = 0;
                 entries
@@ -321,7 +336,7 @@ impl Inner {
                     tracing::warn!(group = %id, %error, "a checkpoint has failed");
                     checkpoint_lock = None;
                 }
-                let failure = match self.apply_to_outcome(id, memory, &entry, &mut 0, &mut halted) {
+                let failure = match self.apply_or_halt(id, memory, &entry, &mut 0, &mut halted) {
                     Ok(Ok(_)) => continue,
                     Ok(Err(error)) => error,
                     Err(error) => GroupError::Damaged(error.to_string()),
@@ -344,9 +359,10 @@ impl Inner {
         loop {
             {
                 let mut deferred = slot.deferred.lock();
-                // A load that has only just begun may end soon, so the first batch waits once for the lock before it is deferred.
-                let is_loading = deferred.entries.is_some();
-                let should_defer = is_loading && (has_waited || !deferred.is_empty());
+                // A pending load may end soon, so the first batch waits once for the lock before it is deferred. Later batches queue
+                // behind it at once.
+                let should_defer =
+                    deferred.is_load_pending() && (has_waited || deferred.has_entries());
                 if should_defer && deferred.bytes < self.budget.deferred {
                     deferred.push(batch);
                     return None;
@@ -358,7 +374,9 @@ impl Inner {
             };
             // The number of rows that must be read to build the index.
             let row_count = match &*memory {
-                Memory::Idle(group) if batch.iter().any(|(_, entry)| needs_keys(group, entry)) => {
+                Memory::Idle(group)
+                    if batch.iter().any(|(_, entry)| needs_key_index(group, entry)) =>
+                {
                     group.keys.changes()
                 }
                 Memory::Loading(group) => group.keys.changes(),
@@ -370,9 +388,11 @@ impl Inner {
             memory.transition(Memory::Loading);
             slot.refresh_copies(&memory);
             slot.on_load_requested();
-            if slot.deferred.lock().entries.is_some() {
+            if slot.deferred.lock().is_load_pending() {
+                // Another thread owns the pending load, but has not begun it or must retry it. The next iteration defers the batch,
+                // unless the deferred entries exceed their budget.
                 drop(memory);
-                thread::sleep(LOCK_TIMEOUT); // too much is deferred, or the store fails
+                thread::sleep(LOCK_TIMEOUT);
             } else if row_count > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {
                 slot.deferred.lock().push(batch);
                 self.load_jobs.add(id);
@@ -383,15 +403,18 @@ impl Inner {
         }
     }
 
-    /// Loads a small group in the apply stage. Returns false after a transient error. The caller then defers the entries, so that
-    /// the other groups need not wait for a retry. Any other error recurs when the first entry is applied.
+    /// Loads a small group in the apply stage. Returns whether the caller can go on to apply its entries.
+    ///
+    /// The result is false only after a transient error. The caller then defers the entries, so that the other groups need not wait
+    /// for a retry. Any other error is ignored here, because it recurs and is reported when the first entry is applied.
     fn load_inline(&self, id: GroupId, memory: &mut Memory) -> bool {
         // A group with nothing in memory is loaded or created when its first entry is applied.
         if matches!(memory, Memory::Absent) {
             return true;
         }
         if self.exceeds_index_limit(0) {
-            self.load_jobs.add(id); // a loader evicts other indexes, which may need checkpoints
+            // Evicting other indexes may need checkpoints, which are too slow for this thread. `load_job` evicts them instead.
+            self.load_jobs.add(id);
         }
         let loaded = self.load_index(id, memory);
         !loaded.is_err_and(|error| is_transient(&error))
@@ -406,7 +429,7 @@ impl Inner {
             tracing::error!(group = %id, %error, "the group does not come into memory");
             let has_deferred_entries = self
                 .find_slot(id)
-                .is_some_and(|slot| !slot.deferred.lock().is_empty());
+                .is_some_and(|slot| slot.deferred.lock().has_entries());
             if !has_deferred_entries || self.load_jobs.is_closed() {
                 return;
             }

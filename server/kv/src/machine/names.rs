@@ -21,7 +21,9 @@ use crate::txn::Writer;
 
 /// The names and fences of the groups on this node.
 #[derive(Debug, Default)]
-pub(super) struct Names(RwLock<NameIndex>);
+pub(super) struct Names {
+    index: RwLock<NameIndex>,
+}
 
 #[derive(Debug, Default)]
 struct NameIndex {
@@ -30,22 +32,22 @@ struct NameIndex {
     /// The groups that have each name.
     groups: BTreeMap<String, BTreeSet<GroupId>>,
     /// The last names of groups whose state was discarded on this node, either to install a snapshot or to remove the group.
-    removed: BTreeMap<String, GroupId>,
+    discarded: BTreeMap<String, GroupId>,
 }
 
 impl Names {
     /// Records a group's current name and fence. An empty name means that it has none.
     pub fn update(&self, group: GroupId, name: &str, fence: Option<Fence>) {
-        if self.0.read().is_up_to_date(group, name, fence) {
+        if self.index.read().is_up_to_date(group, name, fence) {
             return;
         }
-        let index = &mut *self.0.write();
-        index.take(group);
+        let index = &mut *self.index.write();
+        index.remove(group);
         index.fences.extend(fence.map(|fence| (group, fence)));
-        // The group has state again, and the name is in use, so neither counts as removed any more.
+        // The group has state now, and the name is in use, so `discarded` must list neither of them.
         index
-            .removed
-            .retain(|old, removed| old != name && *removed != group);
+            .discarded
+            .retain(|old_name, old_group| old_name != name && *old_group != group);
         if !name.is_empty() {
             index.names.insert(group, name.to_owned());
             let same_name = index.groups.entry(name.to_owned()).or_default();
@@ -53,26 +55,27 @@ impl Names {
         }
     }
 
-    /// Records that a group's state was removed. A request for its name still resolves to the group, so the client is redirected.
-    pub fn mark_removed(&self, group: GroupId) {
-        let index = &mut *self.0.write();
-        if let Some(name) = index.take(group) {
-            index.removed.insert(name, group);
+    /// Records that this node has discarded a group's state. The name still resolves to the group, so that a client can be redirected
+    /// to another member.
+    pub fn mark_discarded(&self, group: GroupId) {
+        let index = &mut *self.index.write();
+        if let Some(name) = index.remove(group) {
+            index.discarded.insert(name, group);
         }
     }
 }
 
 impl NameIndex {
-    /// Whether the index already has exactly this name and fence for the group, and does not list it as removed.
+    /// Whether the index already has exactly this name and fence for the group, and does not list it as discarded.
     fn is_up_to_date(&self, group: GroupId, name: &str, fence: Option<Fence>) -> bool {
         let recorded_name = self.names.get(&group).map_or("", String::as_str);
         recorded_name == name
             && self.fences.get(&group) == fence.as_ref()
-            && !self.removed.values().any(|removed| *removed == group)
+            && !self.discarded.values().any(|old_group| *old_group == group)
     }
 
     /// Removes a group's name and fence, and returns the name.
-    fn take(&mut self, group: GroupId) -> Option<String> {
+    fn remove(&mut self, group: GroupId) -> Option<String> {
         self.fences.remove(&group);
         let name = self.names.remove(&group)?;
         if let Some(same_name) = self.groups.get_mut(&name) {
@@ -88,32 +91,32 @@ impl NameIndex {
 impl KvMachine {
     /// Returns the local groups with this name. There are several only if they were created independently of each other.
     pub fn groups_named(&self, name: &str) -> Vec<GroupId> {
-        let index = self.inner.names.0.read();
+        let index = self.inner.names.index.read();
         let groups = index.groups.get(name).into_iter().flatten();
         groups.copied().collect()
     }
 
     /// Returns the group that had this name when its state was removed from this node.
     pub fn group_once_named(&self, name: &str) -> Option<GroupId> {
-        self.inner.names.0.read().removed.get(name).copied()
+        self.inner.names.index.read().discarded.get(name).copied()
     }
 
     /// Returns the name of a local group, if it has one.
     pub fn name(&self, group: GroupId) -> Option<String> {
-        self.inner.names.0.read().names.get(&group).cloned()
+        self.inner.names.index.read().names.get(&group).cloned()
     }
 
     /// Runs `read` on a group's fence and name. Both may lag behind the Raft log while the group [is loading](Self::is_loading).
     #[doc(hidden)]
     pub fn with_fence<T>(&self, group: GroupId, read: impl FnOnce(Option<Fence>, &str) -> T) -> T {
-        let index = self.inner.names.0.read();
+        let index = self.inner.names.index.read();
         let name = index.names.get(&group).map_or("", String::as_str);
         read(index.fences.get(&group).copied(), name)
     }
 
     /// Returns the names of all local groups that have one.
     pub fn names(&self) -> BTreeMap<GroupId, String> {
-        self.inner.names.0.read().names.clone()
+        self.inner.names.index.read().names.clone()
     }
 }
 

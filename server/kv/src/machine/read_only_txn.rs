@@ -211,7 +211,7 @@ impl Reader<'_> {
             {
                 return Err(Abort::Outdated);
             }
-            Ok(Search::at(group, self.header, request)?)
+            Ok(Search::begin_unchecked(group, self.header, request)?)
         })
     }
 }

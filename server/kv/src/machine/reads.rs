@@ -46,8 +46,8 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Starts a search. The revision in `header` is the newest one that the reader may see.
-    pub fn at(
+    /// Starts a search without checking permissions. The revision in `header` is the newest one that the reader may see.
+    pub fn begin_unchecked(
         group: &Group,
         header: ResponseHeader,
         request: &RangeRequest,
@@ -74,7 +74,7 @@ impl Search {
                 .check_read(&caller, &request.key, &request.range_end);
             allowed.map_err(Refusal::from)?;
         }
-        Ok(Self::at(group, group.header(), request)?)
+        Ok(Self::begin_unchecked(group, group.header(), request)?)
     }
 
     /// Whether the search can continue: the group was neither replaced, nor compacted beyond the revision that is read.
@@ -108,8 +108,9 @@ impl KvMachine {
 
     /// Works like [`Self::range_after`], but lets the caller limit the response's memory.
     ///
-    /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. Before any value is
-    /// read, it gets the size that the index predicts. Afterwards it is called for each key, with the bytes beyond that prediction.
+    /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. It is called in two phases:
+    /// 1. While the keys are found in the index, it gets the minimum size of the response, in increments.
+    /// 2. While the values are read, it is called for each key. It then gets only the bytes that the first phase has not reported.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -146,10 +147,11 @@ impl KvMachine {
         if unreported_bytes > 0 && !should_continue(unreported_bytes) {
             return Err(KvError::Interrupted);
         }
-        // The bytes that were predicted above must not be reported a second time.
+        // The second phase uses up the bytes that the first has reported, and reports only the rest.
+        let mut reported_in_advance = reported_bytes;
         let report_growth = |_: &Change, added_bytes: usize| {
-            let already_reported = added_bytes.min(reported_bytes);
-            reported_bytes -= already_reported;
+            let already_reported = added_bytes.min(reported_in_advance);
+            reported_in_advance -= already_reported;
             should_continue(added_bytes - already_reported)
         };
         let mut fetched = Vec::new();
@@ -199,36 +201,34 @@ impl KvMachine {
     ) -> Option<Result<RangeResponse, KvError>> {
         let slot = self.inner.find_slot(id)?;
         slot.mark_index_used();
-        let search = match &*slot.memory.try_read()? {
-            Memory::Loaded(group) => {
-                let checked = self.inner.check_not_corrupt(group);
-                let started =
-                    checked.and_then(|()| Search::begin(group, needed, credentials, request));
-                started.map(|mut search| {
-                    let found_keys = &mut search.found_keys;
-                    let is_done = found_keys.advance(group, request, MAX_NONBLOCKING_KEYS);
-                    (is_done && found_keys.is_in_memory()).then_some(search)
-                })
-            }
-            _ => return None,
+        let memory = slot.memory.try_read()?;
+        let Memory::Loaded(group) = &*memory else {
+            return None;
         };
-        match search {
-            Ok(search) => {
-                let Search {
-                    found_keys, header, ..
-                } = search?;
-                let response =
-                    found_keys.build_response(request, header, |_| unreachable!("all is here"));
-                Some(response.map_err(KvError::from))
-            }
-            Err(error) => Some(Err(error)),
+        let checked = self.inner.check_not_corrupt(group);
+        let started = checked.and_then(|()| Search::begin(group, needed, credentials, request));
+        let Search {
+            mut found_keys,
+            header,
+            ..
+        } = match started {
+            Ok(search) => search,
+            Err(error) => return Some(Err(error)),
+        };
+        let is_done = found_keys.advance(group, request, MAX_NONBLOCKING_KEYS);
+        if !is_done || !found_keys.is_in_memory() {
+            return None;
         }
+        drop(memory);
+        // All values are in memory, so the function that fetches a value from the store is never called.
+        let response = found_keys.build_response(request, header, |_| unreachable!("all is here"));
+        Some(response.map_err(KvError::from))
     }
 
     /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. Never waits:
     /// returns `None` while the group is being changed.
     ///
-    /// The node calls this to check the key of a distributed lock's holder, while another client waits for that lock.
+    /// A client that waits for one of etcd's distributed locks depends on the key of the lock's holder. The node checks that key here.
     pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
@@ -297,8 +297,8 @@ impl KvMachine {
 
     /// Takes a [`Cut`], a point-in-time view for the continuous backup. The group's index is not loaded for this.
     ///
-    /// `streams` selects what the backup can write from the cut: only a *slice*, which has the revisions after `after`, or both that
-    /// slice and a full copy.
+    /// `streams` selects what the backup can write from the cut: only a *slice*, or also a full copy. The slice has the changes whose
+    /// revisions are above `after`.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
@@ -401,6 +401,7 @@ impl Inner {
                 let view = view.map_err(KvError::from)?;
                 Ok::<_, E>((search, view))
             });
+            // A step returns a view only if it has finished the search.
             match step?? {
                 (done, Some(view)) => return Ok((done, view)),
                 (unfinished, None) => {

@@ -106,7 +106,7 @@ impl Inner {
             slot.refresh_copies(&memory);
             discarded
         };
-        self.names.mark_removed(group);
+        self.names.mark_discarded(group);
         drop(discarded);
         slot
     }

@@ -42,8 +42,8 @@ pub(super) struct StoredHistory {
 pub(super) struct Row {
     pub revision: Revision,
     pub key: Bytes,
-    /// The size of the whole change, in bytes.
-    pub bytes: usize,
+    /// The size of the whole change, including a long value.
+    pub change_bytes: usize,
     /// The stored row, which omits a long value.
     pub head: Bytes,
 }
@@ -55,18 +55,20 @@ pub(super) struct Scan {
     /// The `instance_id` of the history that was scanned.
     instance_id: u64,
     /// The memory of `rows`.
-    bytes: usize,
-    /// The memory of the scans of all groups, from which `bytes` is subtracted on drop.
-    all_bytes: Arc<AtomicUsize>,
+    memory_bytes: usize,
+    /// The counter of the `ScanBudget`. Dropping the scan subtracts `memory_bytes` from it.
+    budget_used_bytes: Arc<AtomicUsize>,
 }
 
 /// The latest scans of one group. The lock is held during a scan, so that other readers wait for its result.
 #[derive(Default)]
-pub(super) struct Scans(Mutex<VecDeque<Arc<Scan>>>);
+pub(super) struct Scans {
+    oldest_first: Mutex<VecDeque<Arc<Scan>>>,
+}
 
 /// The memory that the scans of all groups use, and its limit.
 pub(super) struct ScanBudget {
-    bytes: Arc<AtomicUsize>,
+    used_bytes: Arc<AtomicUsize>,
     limit: usize,
 }
 
@@ -104,26 +106,26 @@ impl StoredHistory {
             let row = Row {
                 revision,
                 key: decoded.kv.key,
-                bytes: decoded.bytes,
+                change_bytes: decoded.bytes,
                 head,
             };
-            bytes += row.memory();
+            bytes += row.memory_bytes();
             rows.push(row);
         }
-        budget.bytes.fetch_add(bytes, Ordering::Relaxed);
+        budget.used_bytes.fetch_add(bytes, Ordering::Relaxed);
         Ok(Scan {
             revisions: from..end,
             rows,
             instance_id: self.instance_id,
-            bytes,
-            all_bytes: Arc::clone(&budget.bytes),
+            memory_bytes: bytes,
+            budget_used_bytes: Arc::clone(&budget.used_bytes),
         })
     }
 }
 
 impl Row {
     /// Returns the row's size in memory, in bytes.
-    pub fn memory(&self) -> usize {
+    pub fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.head.len()
     }
 }
@@ -140,14 +142,15 @@ impl Scan {
 
 impl Drop for Scan {
     fn drop(&mut self) {
-        self.all_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget_used_bytes
+            .fetch_sub(self.memory_bytes, Ordering::Relaxed);
     }
 }
 
 impl ScanBudget {
     pub fn new(limit: usize) -> Self {
         Self {
-            bytes: Arc::default(),
+            used_bytes: Arc::default(),
             limit,
         }
     }
@@ -161,8 +164,8 @@ impl Scans {
         from: i64,
         budget: &ScanBudget,
     ) -> Result<Arc<Scan>, StoreError> {
-        let mut scans = self.0.lock();
-        // A scan is not reused at the compacted revision itself, because the compaction may still be removing its rows.
+        let mut scans = self.oldest_first.lock();
+        // A scan is reused only above the compacted revision. Up to that revision, the compaction may still be removing rows.
         let is_reusable = |scan: &&Arc<Scan>| {
             scan.instance_id == stored.instance_id
                 && from > stored.compacted
@@ -175,13 +178,15 @@ impl Scans {
         let scan = Arc::new(stored.scan(from, budget)?);
         scans.push_back(Arc::clone(&scan));
         // Evict this group's oldest scans until the scans of all groups fit the budget.
-        while budget.bytes.load(Ordering::Relaxed) > budget.limit && scans.pop_front().is_some() {}
+        while budget.used_bytes.load(Ordering::Relaxed) > budget.limit
+            && scans.pop_front().is_some()
+        {}
         Ok(scan)
     }
 
     /// Drops the older half of the scans, unless a scan is in progress. A background thread calls this periodically to free memory.
     pub fn drop_older_half(&self) {
-        if let Some(mut scans) = self.0.try_lock() {
+        if let Some(mut scans) = self.oldest_first.try_lock() {
             let kept_count = scans.len() / 2;
             let dropped_count = scans.len() - kept_count;
             *scans = scans.split_off(dropped_count);

@@ -35,7 +35,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 const IDLE_TIME: Duration = Duration::from_secs(120);
 /// The idle time that applies instead of [`IDLE_TIME`] while indexes exceed their budget.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
-/// How often old data that is cached for watchers is released. A key's previous value stays in memory for one to two of these periods.
+/// How often two caches for watchers are trimmed: the scans of stored history, and the values that recent changes have replaced
+/// (`prev_kv`). Such a value stays in memory for one to two of these periods.
 const RELEASE_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
@@ -58,9 +59,9 @@ pub(super) struct Scheduler {
     loaded_groups: AtomicUsize,
     /// The bytes of the values that reads have missed in the cache in about the last half minute, as a decaying sum.
     pub missed_bytes: AtomicUsize,
-    /// Groups that were last used before this moment are unloaded.
-    unload_before: Mutex<Option<Instant>>,
-    /// The last group whose values were evicted.
+    /// A checkpoint job unloads its group if that group was last used at or before this moment. `None` means that no group is due.
+    unload_cutoff: Mutex<Option<Instant>>,
+    /// The last group for which a pass of evicting cached values has ended. The eviction continues with the next group.
     eviction_cursor: Mutex<Option<GroupId>>,
 }
 
@@ -136,7 +137,7 @@ impl Inner {
                 last_release = now;
                 for (_, slot) in &slots {
                     slot.scans.drop_older_half();
-                    if try_test_group(slot, |group| group.recent.has_previous_values_to_free()) {
+                    if holds_if_readable(slot, |group| group.recent.has_previous_values_to_free()) {
                         slot.with_group_mut(|group| group.recent.release_previous_values());
                     }
                 }
@@ -144,7 +145,7 @@ impl Inner {
         }
     }
 
-    /// Queues checkpoints until the unstored bytes are below their threshold. The largest groups go first, as they free the most.
+    /// Queues enough checkpoints to bring the unstored bytes down to their threshold. The groups with the most unstored bytes go first.
     fn queue_largest_checkpoints(&self, slots: &Slots) {
         let mut with_changes: Vec<_> = slots
             .iter()
@@ -169,7 +170,8 @@ impl Inner {
         }
     }
 
-    /// Unloads idle groups, and the least recently used ones while indexes exceed their budget.
+    /// Queues the unloading of idle groups, least recently used first. A group is idle after `IDLE_TIME` without use, or after
+    /// `MIN_IDLE_TIME` as long as the remaining indexes exceed their budget.
     pub(super) fn unload_idle(&self, slots: &Slots, now: Instant) {
         let mut loaded = Vec::new();
         for (id, slot) in slots {
@@ -185,26 +187,29 @@ impl Inner {
             .loaded_groups
             .store(loaded.len(), Ordering::Relaxed);
         loaded.sort_unstable_by_key(|group| (group.last_used, group.id));
-        let mut total_bytes: usize = loaded.iter().map(|group| group.index_bytes).sum();
-        let should_unload = |group: &LoadedGroup| {
-            let is_over_budget = total_bytes > self.budget.indexes;
-            let idle_time = if is_over_budget {
+        let mut remaining_bytes: usize = loaded.iter().map(|group| group.index_bytes).sum();
+        let mut to_unload = Vec::new();
+        for group in loaded {
+            let idle_time = if remaining_bytes > self.budget.indexes {
                 MIN_IDLE_TIME
             } else {
                 IDLE_TIME
             };
-            total_bytes -= group.index_bytes;
-            now >= group.last_used + idle_time
-        };
-        let to_unload: Vec<_> = loaded.into_iter().take_while(should_unload).collect();
+            if now < group.last_used + idle_time {
+                break;
+            }
+            remaining_bytes -= group.index_bytes;
+            to_unload.push(group);
+        }
         // A group can be unloaded only after a checkpoint, so the checkpoint job does both.
-        *self.scheduler.unload_before.lock() = to_unload.last().map(|group| group.last_used);
+        *self.scheduler.unload_cutoff.lock() = to_unload.last().map(|group| group.last_used);
         for group in to_unload {
             self.scheduler.checkpoint_jobs.add_unless_running(group.id);
         }
     }
 
-    /// Queues garbage collection where it is needed, and checkpoints for urgent edits, which affect access to a group.
+    /// Queues garbage collection where it is needed, and a checkpoint for each group with an urgent edit. A group is skipped while its
+    /// background work is paused after an error.
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
         // The trash is the list of deleted directories that the store has not yet managed to remove from the disk.
         if self.store.has_trash() {
@@ -214,13 +219,13 @@ impl Inner {
             if now < *slot.paused_until.lock() {
                 continue;
             }
-            if try_test_group(slot, |group| group.unstored.is_urgent()) {
+            if holds_if_readable(slot, |group| group.unstored.is_urgent()) {
                 self.scheduler.checkpoint_jobs.add_first_unless_running(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
             let is_compacting =
                 |group: &Group| group.has_unfinished_sweep() || !group.obsolete_changes.is_empty();
-            if try_test_group(slot, is_compacting) || self.store.needs_gc(*id, is_loaded) {
+            if holds_if_readable(slot, is_compacting) || self.store.needs_gc(*id, is_loaded) {
                 self.scheduler.gc_jobs.add_unless_running(*id);
             }
         }
@@ -231,7 +236,7 @@ impl Inner {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.checkpoint_if_edited(id, slot)?;
             // `unload_idle` has chosen the groups to unload by the time of their last use.
-            let cutoff = *self.scheduler.unload_before.lock();
+            let cutoff = *self.scheduler.unload_cutoff.lock();
             if cutoff.is_some_and(|cutoff| *slot.last_used.lock() <= cutoff) {
                 self.unload(id, slot);
             }
@@ -239,7 +244,7 @@ impl Inner {
         });
     }
 
-    /// Writes a checkpoint if the group has edits that must be stored before it is unloaded.
+    /// Writes a checkpoint if the group has unstored edits. An *edit* is any change of state other than a higher applied index.
     pub(super) fn checkpoint_if_edited(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
         if slot.with_group_mut(|group| group.unstored.has_edits()) == Some(true) {
             self.checkpoint(id)?;
@@ -316,9 +321,9 @@ impl Inner {
     }
 }
 
-/// Evaluates a predicate on a group. Returns false if the group is being loaded, or if its lock is not available in time. The next
-/// round tries again.
-fn try_test_group(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
+/// Whether a predicate holds for a group. The result is also false if the group cannot be read now, because it is being loaded or its
+/// lock is not available in time. The next round tries again.
+fn holds_if_readable(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
         slot.memory.try_read_for(LOCK_TIMEOUT)
     } else {
