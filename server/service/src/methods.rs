@@ -58,7 +58,7 @@ pub(crate) enum Kind {
     LockOrElection,
     /// A method of etcd's `Auth` service. Its messages carry passwords or tokens.
     Auth,
-    /// A method for the root user of a group, which downloads a snapshot of the group or moves its leadership.
+    /// A method that only a group's user `root` may call: downloading a snapshot of the group, or moving its leadership.
     GroupRoot,
     /// A membership change through etcd's API.
     Membership,
@@ -67,7 +67,8 @@ pub(crate) enum Kind {
     Node(Role),
     /// A method of the node's own services, with the role that it needs.
     Admin(Role),
-    /// A method whose handler checks all permissions itself. HTTP pages and unknown services are of this kind too.
+    /// A method that needs no node role, because its handler checks all permissions itself.
+    /// HTTP pages and unknown services are of this kind too.
     Local,
     /// Server reflection. Each message of the stream is charged as a call.
     Reflection,
@@ -116,7 +117,7 @@ const SERVICES: &[Service] = &[
                 .read_only()
                 .gateway_at(&["kv/range"])
                 .in_console(),
-            responses("RangeStream", Keys)
+            server_stream("RangeStream", Keys)
                 .read_only()
                 .gateway_at(&["kv/rangestream"]),
             unary("Put", Keys).gateway_at(&["kv/put"]),
@@ -162,7 +163,7 @@ const SERVICES: &[Service] = &[
             unary("Leader", LockOrElection)
                 .read_only()
                 .gateway_at(&["election/leader"]),
-            responses("Observe", LockOrElection)
+            server_stream("Observe", LockOrElection)
                 .read_only()
                 .gateway_at(&["election/observe"]),
             unary("Resign", LockOrElection).gateway_at(&["election/resign"]),
@@ -228,7 +229,7 @@ const SERVICES: &[Service] = &[
             unary("Hash", Local).gateway_at(&["maintenance/hash"]),
             unary("HashKV", Local).gateway_at(&["maintenance/hashkv"]),
             unary("Downgrade", Local).gateway_at(&["maintenance/downgrade"]),
-            responses("Snapshot", GroupRoot).gateway_at(&["maintenance/snapshot"]),
+            server_stream("Snapshot", GroupRoot).gateway_at(&["maintenance/snapshot"]),
             unary("MoveLeader", GroupRoot).gateway_at(&["maintenance/transfer-leadership"]),
         ],
     },
@@ -239,7 +240,7 @@ const SERVICES: &[Service] = &[
             unary("Bootstrap", Node(Operate)),
             unary("Join", Node(Operate)),
             unary("Leave", Node(Operate)),
-            responses("Watch", Node(Read)),
+            server_stream("Watch", Node(Read)),
         ],
     },
     Service {
@@ -259,7 +260,7 @@ const SERVICES: &[Service] = &[
             unary("SetGroupPort", Admin(Operate)),
             unary("PromoteMember", Admin(Operate)).in_console(),
             unary("RemoveMember", Admin(Operate)).in_console(),
-            responses("Export", Admin(Operate)).in_console(),
+            server_stream("Export", Admin(Operate)).in_console(),
             upload("Import", Admin(Operate)),
             unary("BackUp", Admin(Operate)),
         ],
@@ -307,7 +308,7 @@ const SERVICES: &[Service] = &[
     Service {
         name: "grpc.health.v1.Health",
         default_kind: Local,
-        methods: &[unary("Check", Local), responses("Watch", Local)],
+        methods: &[unary("Check", Local), server_stream("Watch", Local)],
     },
     Service {
         name: "grpc.reflection.v1.ServerReflection",
@@ -336,7 +337,7 @@ const fn unary(name: &'static str, kind: Kind) -> Method {
     row(name, kind, Shape::Unary)
 }
 
-const fn responses(name: &'static str, kind: Kind) -> Method {
+const fn server_stream(name: &'static str, kind: Kind) -> Method {
     row(name, kind, Shape::Responses)
 }
 
@@ -402,8 +403,8 @@ impl Method {
         self.name == "Export"
     }
 
-    /// Returns whether the call may be sent to a second member while the first has not responded. A duplex stream qualifies,
-    /// because its requests are held back until a member responds.
+    /// Returns whether a forwarded call may be sent to a second member while the first has not responded. A duplex stream qualifies,
+    /// because the forwarding node holds back the stream's request messages until a member responds.
     pub fn is_repeatable(self) -> bool {
         self.is_read_only || self.shape == Shape::Duplex
     }
@@ -428,7 +429,7 @@ impl Method {
         matches!(self.kind, Keys | Lease | Watch | LockOrElection)
     }
 
-    /// Returns whether the method belongs to etcd's API, and so addresses a group.
+    /// Returns whether the method belongs to etcd's API, and so addresses a group. Exactly those methods have a gateway path.
     pub fn is_etcd_api(self) -> bool {
         !self.gateway.is_empty()
     }

@@ -2,7 +2,10 @@
 //!
 //! An *index* is a group's in-memory map of its keys. Indexes grow with the data, so the budgets are recomputed as they grow.
 //!
-//! Responses (`answer` in flag and field names) have a main budget. A single response that is too large for it uses a second
+//! Two sizes are inputs. The *system limit* is the memory of the machine or cgroup. The *total* is `--memory`, which defaults to half
+//! of the system limit.
+//!
+//! Responses (`answer` in flag and field names) share a *main budget*. A single response that is too large for it uses a second
 //! budget, `large_response`.
 
 use super::{ClientLimits, NodeSettings};
@@ -11,8 +14,8 @@ use super::{ClientLimits, NodeSettings};
 pub(super) const MIN_BYTES: u64 = 128 << 20;
 /// The memory of a busy node without indexes: its code, threads, log and smallest buffers.
 pub(crate) const BASE_BYTES: u64 = 80 << 20;
-/// The machine's memory per open call, from which the default `--max-calls` follows. An open call takes about 8 KiB, so all calls
-/// together may take a quarter of the memory.
+/// The default `--max-calls` allows at most one open call for this many bytes of the system limit. An open call takes about 8 KiB,
+/// so all calls together may take a quarter of the memory.
 const MEMORY_PER_CALL: u64 = 32 << 10;
 /// The smallest default size of a buffer. A buffer must hold several requests of the largest size.
 const MIN_BUFFER_BYTES: u64 = 16 << 20;
@@ -45,57 +48,64 @@ pub(crate) struct MemoryShares {
 }
 
 impl MemoryShares {
-    /// Returns the budgets of a node without indexes. `machine_bytes` is the memory limit of the machine or cgroup.
-    pub fn of(settings: &NodeSettings, machine_bytes: Option<u64>) -> Self {
-        Self::beside(settings, machine_bytes, 0)
+    /// Returns the budgets of a node without indexes. `system_limit` is in bytes, and `None` if it is unknown.
+    pub fn of(settings: &NodeSettings, system_limit: Option<u64>) -> Self {
+        Self::beside(settings, system_limit, 0)
     }
 
     /// Returns the budgets that remain while the indexes take `index_bytes`.
-    pub fn beside(settings: &NodeSettings, machine_bytes: Option<u64>, index_bytes: u64) -> Self {
+    pub fn beside(settings: &NodeSettings, system_limit: Option<u64>, index_bytes: u64) -> Self {
         let config = &settings.config;
-        // The default is half of the machine's memory, or 4 GiB if that is unknown.
-        let default_total = || machine_bytes.map_or(4 << 30, |limit| limit / 2);
+        // The default is half of the system limit, or 4 GiB if that is unknown.
+        let default_total = || system_limit.map_or(4 << 30, |limit| limit / 2);
         let total = settings.memory.unwrap_or_else(default_total).max(MIN_BYTES);
         let to_usize = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
-        let machine_limit = machine_bytes.unwrap_or(u64::MAX);
+        let system_bytes = system_limit.unwrap_or(u64::MAX);
         // A small buffer makes the node refuse requests. Without `--memory`, the buffers therefore share all unused memory.
-        let unused = machine_limit.saturating_sub(BASE_BYTES + index_bytes);
+        let unused = system_bytes.saturating_sub(BASE_BYTES + index_bytes);
         // Requests and proposals each get half as much as responses. A response takes twice its size while it is encoded.
-        let for_responses = match settings.memory {
+        let response_share = match settings.memory {
             Some(_) => total / 8,
             None => unused / 3,
         };
         let is_given = |flag| settings.given_budgets.contains(&flag);
         // A buffer whose flag was not set gets its share of the memory, up to its default size.
-        let buffer = |flag, bytes: u64, share: u64| match bytes {
+        let buffer_size = |flag, configured: u64, share: u64| match configured {
             DEFAULT_BUFFER_BYTES if !is_given(flag) => {
-                to_usize(share.clamp(MIN_BUFFER_BYTES, bytes))
+                to_usize(share.clamp(MIN_BUFFER_BYTES, configured))
             }
-            _ => to_usize(bytes),
+            _ => to_usize(configured),
         };
         let limits = config.limits;
         let calls = if limits.calls == ClientLimits::default().calls && !is_given("max-calls") {
-            limits.calls.min(to_usize(machine_limit / MEMORY_PER_CALL))
+            limits.calls.min(to_usize(system_bytes / MEMORY_PER_CALL))
         } else {
             limits.calls
         };
-        // Up to a total of 2 GiB, the other budgets leave slightly less than an eighth unassigned. A large response may use it.
+        // Up to a total of 2 GiB, the other budgets leave slightly less than an eighth of it unassigned: the spare memory.
         let spare = total / 8 - (4 << 20);
-        // The spare memory helps only if it exceeds three quarters of the main budget, which one response may take anyway.
-        let has_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
+        // One response may take three quarters of the main budget anyway, so the spare memory helps only if it is larger than that.
+        let can_use_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
-        let answer_bytes = buffer("answer-memory", limits.answer_bytes as u64, for_responses);
-        // A main budget that was reduced to fit the machine must still admit one large response. Otherwise a large response gets only
-        // the spare memory, if there is enough of it.
-        let is_response_budget_lowered =
+        let answer_bytes = buffer_size("answer-memory", limits.answer_bytes as u64, response_share);
+        // The budget for a large response has three cases:
+        // 1. The main budget was reduced to fit the system limit. One large response may still reach its default size limit, as far as
+        //    the memory allows. That response also reserves half of the main budget, because the memory does not suffice for both.
+        // 2. The main budget has its default size, and the spare memory helps. A large response gets the spare memory.
+        // 3. In all other cases there is no such budget.
+        let is_main_budget_reduced =
             settings.memory.is_none() && answer_bytes < limits.answer_bytes;
-        let (large_response, large_deposit) = if is_response_budget_lowered {
-            let max = DEFAULT_BUFFER_BYTES * 3 / 4;
-            // A range read over many small keys needs working memory in proportion to the size of their index.
+        let (large_response, large_deposit) = if is_main_budget_reduced {
+            let default_limit = DEFAULT_BUFFER_BYTES * 3 / 4;
+            // `index_bytes` is subtracted a second time: a range read over many small keys needs working memory in proportion to the
+            // size of their index.
             let free_for_range = unused.saturating_sub(index_bytes);
             // The response may take two fifths of the remaining memory, which doubles to four fifths while it is encoded.
-            (to_usize(max.min(free_for_range / 5 * 2)), answer_bytes / 2)
-        } else if has_spare {
+            (
+                to_usize(default_limit.min(free_for_range / 5 * 2)),
+                answer_bytes / 2,
+            )
+        } else if can_use_spare {
             (to_usize(spare.min(MAX_RESPONSE_BYTES)), 0)
         } else {
             (0, 0)
@@ -106,12 +116,12 @@ impl MemoryShares {
             machine: total / 2,
             entry_cache: to_usize((total / 512).clamp(2 << 20, 64 << 20)),
             applying: to_usize((total / 32).min(64 << 20)),
-            proposals: buffer("queue-size", config.queue_bytes, for_responses / 2),
+            proposals: buffer_size("queue-size", config.queue_bytes, response_share / 2),
             clients: ClientLimits {
-                request_bytes: buffer(
+                request_bytes: buffer_size(
                     "request-memory",
                     limits.request_bytes as u64,
-                    for_responses / 2,
+                    response_share / 2,
                 ),
                 answer_bytes,
                 calls,

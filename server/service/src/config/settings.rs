@@ -1,7 +1,11 @@
 //! Merges the three sources of `serve`'s settings: flags, environment variables and the configuration file.
 //!
 //! Each flag has an environment variable, and a field of the same name in the file.
-//! The file's values become flags, so that one parser checks all three sources.
+//! The settings are parsed twice:
+//! 1. Clap parses the command line and the environment into a [`Given`].
+//! 2. [`Given::load`] adds the file's values, turns all settings back into one command line, and parses that.
+//!
+//! One parser thus checks all three sources. A *switch* is a boolean flag.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -53,7 +57,7 @@ pub struct Settings {
     rows: Vec<Setting>,
 }
 
-/// One setting: its flag, its values, and their source.
+/// One setting: its flag, its values, and their source. It is one row in the output of `multiraft config print`.
 #[derive(Debug)]
 struct Setting {
     flag: Arg,
@@ -95,7 +99,7 @@ fn provisional_node_flag(rows: &[Setting]) -> Result<Option<OsString>, ConfigErr
 impl Args for Given {
     fn augment_args(command: Command) -> Command {
         // This first parse does not check which flags require or exclude each other. `load` does that later, when the file's values
-        // are known and the boolean flags that are off have been dropped.
+        // are known and the switches that are off have been dropped.
         with_usual_spellings(with_all_flags(command)).mut_args(|flag| {
             flag.required(false)
                 .requires(Resettable::Reset)
@@ -128,15 +132,16 @@ impl Given {
             .get_arguments()
             .filter(|flag| flag.get_id() != "config")
             .collect();
-        let path = self.0.get_one::<PathBuf>("config");
-        let mut fields = path
+        let Self(first_parse) = self;
+        let path = first_parse.get_one::<PathBuf>("config");
+        let mut file_values = path
             .map(|path| file::read(path, &flags))
             .transpose()?
             .unwrap_or_default();
-        let names_in_file: Vec<_> = fields.keys().map(ToString::to_string).collect();
+        let names_in_file: Vec<_> = file_values.keys().map(ToString::to_string).collect();
         let rows = flags.iter().map(|&flag| {
-            let in_file = flag.get_long().and_then(|name| fields.remove(name));
-            self.row(flag, in_file)
+            let in_file = flag.get_long().and_then(|name| file_values.remove(name));
+            self.merge_sources(flag, in_file)
         });
         let mut rows: Vec<_> = rows.collect();
         // The merged settings are parsed again as one command line. They already include the environment's values.
@@ -173,6 +178,7 @@ impl Given {
         if let Some(row) = rows.iter_mut().find(|row| row.name() == "data-dir") {
             row.values = vec![config.data_dir.clone().into()]; // the default depends on the node id
         }
+        // `args` has only a placeholder id if `--default-group` is a name or `none`, so `Tuning` needs the flag's text.
         let default_group = rows.iter().find(|row| row.name() == "default-group");
         let default_group = default_group.and_then(|row| row.values.last()?.to_str());
         let default_group = default_group.unwrap_or_default().to_owned();
@@ -200,13 +206,14 @@ impl Given {
     }
 
     /// Returns a setting from the first source that has it: the flag, the environment, the file (`in_file`), or the default.
-    fn row(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Setting {
+    fn merge_sources(&self, flag: &Arg, in_file: Option<Vec<String>>) -> Setting {
+        let Self(matches) = self;
         let id = flag.get_id().as_str();
-        let given = self.0.get_raw(id).into_iter().flatten();
+        let given = matches.get_raw(id).into_iter().flatten();
         let given: Vec<_> = given.map(OsStr::to_owned).collect();
-        // An empty environment variable leaves a boolean flag (a "switch") unset, as in etcd.
+        // An empty environment variable leaves a switch unset, as in etcd.
         let is_unset = is_switch(flag) && given.iter().all(|value| value.is_empty());
-        let (source, values) = match (self.0.value_source(id), in_file) {
+        let (source, values) = match (matches.value_source(id), in_file) {
             (Some(ValueSource::CommandLine), _) => (Source::Flag, given),
             (Some(ValueSource::EnvVariable), _) if !is_unset => (Source::Environment, given),
             (_, Some(values)) => (Source::File, values.into_iter().map(Into::into).collect()),
@@ -246,8 +253,7 @@ fn check_schemes(rows: &[Setting], config: &Config) -> Result<(), ConfigError> {
         ("api-advertise", config.tls.is_some()),
         ("raft-advertise", has_peer_tls),
     ] {
-        // `scheme` is the scheme that would be wrong for this port.
-        let (scheme, problem) = if has_tls {
+        let (wrong_scheme, problem) = if has_tls {
             ("http", "uses TLS")
         } else {
             ("https", "has no certificate")
@@ -257,10 +263,10 @@ fn check_schemes(rows: &[Setting], config: &Config) -> Result<(), ConfigError> {
             .filter(|row| row.name() == flag)
             .flat_map(|row| &row.values);
         let mut urls = given.filter_map(|value| value.to_str()?.trim().split_once("://"));
-        if urls.any(|(given, _)| given.eq_ignore_ascii_case(scheme)) {
+        if urls.any(|(given, _)| given.eq_ignore_ascii_case(wrong_scheme)) {
             return Err(ConfigError::Scheme {
                 flag,
-                scheme,
+                scheme: wrong_scheme,
                 problem,
             });
         }
@@ -273,7 +279,7 @@ impl Setting {
         self.flag.get_long().expect("all settings are flags")
     }
 
-    /// Returns the setting as command-line arguments.
+    /// Returns the setting as command-line arguments. A default value and a switch that is off yield none.
     fn to_arguments(&self) -> Vec<OsString> {
         let argument = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
             Some("false") => None,

@@ -36,6 +36,7 @@ fn accept_usual_spellings(flag: Arg) -> Arg {
     // Only lists of `String` and of `u32` need trimming. The parsers of all other types trim their input themselves.
     let value_type = flag.get_value_parser().type_id();
     let is_list = flag.get_value_delimiter().is_some();
+    // Free text keeps its case. For other types, `ignore_case` affects only a fixed set of choices.
     if value_type == TypeId::of::<String>() {
         if is_list {
             trimmed::<String>(flag)
@@ -87,24 +88,31 @@ fn parse_alone(flag: &Arg, value: &OsStr) -> Result<ArgMatches, clap::Error> {
 
 /// Makes a flag trim each value before parsing it. `T` must be the type that the flag's parser returns.
 fn trimmed<T: Clone + Send + Sync + 'static>(flag: Arg) -> Arg {
-    let parser = Trimmed::<T>(flag.clone(), PhantomData);
+    let parser = Trimmed::<T> {
+        original_flag: flag.clone(),
+        value_type: PhantomData,
+    };
     flag.value_parser(parser)
 }
 
 /// Wraps the parser of a flag, and trims the spaces around each value.
 #[derive(Clone)]
-struct Trimmed<T>(Arg, PhantomData<T>);
+struct Trimmed<T> {
+    /// The flag with its original parser.
+    original_flag: Arg,
+    value_type: PhantomData<T>,
+}
 
 impl<T: Clone + Send + Sync + 'static> TypedValueParser for Trimmed<T> {
     type Value = T;
 
     fn parse_ref(&self, _: &Command, _: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
         let value = value.to_str().map_or(value, |text| text.trim().as_ref());
-        let parsed = parse_alone(&self.0, value)?.remove_one("value");
+        let parsed = parse_alone(&self.original_flag, value)?.remove_one("value");
         Ok(parsed.expect("the flag was given"))
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
-        self.0.get_value_parser().possible_values()
+        self.original_flag.get_value_parser().possible_values()
     }
 }

@@ -35,7 +35,8 @@ pub struct Tuning {
     pub max_txn_ops: usize,
     /// The largest write, in bytes.
     pub max_request_bytes: usize,
-    /// The default group, if it is not given by its id. This setting overrides [`Config::default_group`].
+    /// Overrides [`Config::default_group`], which can hold only an id. `None` leaves that id in force, whereas
+    /// `Some(DefaultGroup::None)` means that the node has no default group.
     pub default_group: Option<DefaultGroup>,
     /// The number that this node adds to each group's own client port.
     pub group_port_offset: u16,
@@ -63,13 +64,13 @@ pub struct Tuning {
 pub enum DefaultGroup {
     /// The group that has this name at the time of a request.
     Name(String),
-    /// A request that selects no group is refused.
+    /// There is no default group, so a request that selects no group is refused.
     None,
 }
 
 impl DefaultGroup {
-    /// Parses a name or `none`. Returns `None` if the text is an id.
-    fn parse(text: &str) -> Result<Option<Self>, String> {
+    /// Parses a group's name, or the word `none`. Returns `Ok(None)` for an id, which this type does not represent.
+    fn parse_unless_id(text: &str) -> Result<Option<Self>, String> {
         if text.eq_ignore_ascii_case("none") {
             return Ok(Some(Self::None));
         }
@@ -82,9 +83,10 @@ impl DefaultGroup {
         })
     }
 
-    /// Parses `--default-group` as an id. A name or `none` gives the placeholder `NO_GROUP`.
+    /// Parses `--default-group` for the id field of `Config`. A name or `none` gives the placeholder `NO_GROUP`, and is stored in
+    /// `Tuning::default_group` instead.
     pub(super) fn parse_id(text: &str) -> Result<u32, String> {
-        match Self::parse(text.trim())? {
+        match Self::parse_unless_id(text.trim())? {
             Some(_) => Ok(super::NO_GROUP.0),
             None => text
                 .trim()
@@ -129,7 +131,9 @@ impl Tuning {
             given_budgets: Vec::new(),
             max_txn_ops: args.limits.max_txn_ops.into(),
             max_request_bytes: args.limits.max_request_bytes,
-            default_group: DefaultGroup::parse(default_group.trim()).ok().flatten(),
+            default_group: DefaultGroup::parse_unless_id(default_group.trim())
+                .ok()
+                .flatten(),
             group_port_offset: args.limits.group_port_offset,
             etcd: None,
             zone: cluster.zone.unwrap_or_default(),

@@ -3,12 +3,14 @@
 //! Problems reuse the [`Health`] values of groups as severity levels. From mild to severe, these are `Degraded`, `Lagging`,
 //! `Quota`, `Damaged` and `NoLeader`. An expiring certificate, for example, has the severity `Quota`.
 //!
-//! The field `Node::silence` holds the error of a node that does not respond to the console, and is empty for all other nodes.
+//! A node that does not respond to the console is *silent*. Its field `silence` holds the error, and is empty for all other nodes.
+//! A silent node is *down* if no peer has a connection to it either. Any other node is *up*, even if it is silent.
 //!
 //! The *directory* is the Raft group that lists all nodes and groups. Its *planner* replaces the replicas of failed nodes. Its
 //! *survey* is the cluster's state as the directory's leader sees it.
 //!
 //! A function named `of_X` returns the problems of X. The entry point is `of_cluster`, which `merge.rs` calls for each overview.
+//! The helpers that build problems, remedies and command lines come first in this file, and the submodules share them.
 
 mod clock;
 mod conflict;
@@ -129,7 +131,7 @@ fn start(id: u32, nodes: &[Node]) -> Remedy {
 
 /// Returns the title of a group's problem.
 fn title(id: u32, name: &str, health: Health) -> String {
-    let state = match health {
+    let predicate = match health {
         Health::NoLeader => "has no leader",
         Health::Damaged => "has a damaged replica",
         Health::Quota => "is running out of its quota",
@@ -137,7 +139,7 @@ fn title(id: u32, name: &str, health: Health) -> String {
         Health::Degraded => "is missing a member",
         Health::Healthy => "is well",
     };
-    format!("{} {state}", label(id, name))
+    format!("{} {predicate}", label(id, name))
 }
 
 /// Returns the problem of a group at its quota. It is as severe as a missing leader, because neither group accepts writes.
@@ -205,14 +207,14 @@ fn partition(nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
 ///
 /// A node that is down is reported once, and not for each group that it degrades.
 ///
-/// `full` maps the ids of the groups at their quota to their names. `alarmed` has the ids of the groups with an etcd alarm.
-/// `name` looks up a group's name by its id.
+/// `groups` has each group's id and health. `names_at_quota` maps the ids of the groups at their quota to their names.
+/// `alarmed` has the ids of the groups with an etcd alarm. `name_of` looks up a group's name by its id.
 pub(super) fn of_cluster(
     nodes: &[Node],
     groups: &[(u32, Health)],
-    full: &BTreeMap<u32, String>,
+    names_at_quota: &BTreeMap<u32, String>,
     alarmed: &BTreeSet<u32>,
-    name: impl Fn(u32) -> Option<String>,
+    name_of: impl Fn(u32) -> Option<String>,
     directory: Option<&Directory>,
 ) -> Vec<Problem> {
     let mut problems: Vec<_> = nodes
@@ -224,8 +226,9 @@ pub(super) fn of_cluster(
     problems.extend(responding.clone().filter_map(clock::of_node));
     problems.extend(responding.clone().filter_map(memory::of_node));
     problems.extend(responding.flat_map(|node| serving::of_node(node, nodes)));
-    // `full` may be out of date, so a group counts as full only if its current health agrees.
-    let is_full = |(id, health): &&(u32, Health)| *health == Health::Quota && full.contains_key(id);
+    // `names_at_quota` may be out of date, so a group counts as at its quota only if its current health agrees.
+    let is_at_quota =
+        |(id, health): &&(u32, Health)| *health == Health::Quota && names_at_quota.contains_key(id);
     for (health, effect) in [
         (Health::NoLeader, "Its clients cannot write."),
         (Health::Damaged, "One copy of its data cannot be used."),
@@ -245,8 +248,9 @@ pub(super) fn of_cluster(
         }
         let group_ids = groups
             .iter()
-            .filter(|group| group.1 == health && !is_full(group))
-            .map(|group| group.0);
+            .filter(|(_, group_health)| *group_health == health)
+            .filter(|group| !is_at_quota(group))
+            .map(|(id, _)| *id);
         let count = group_ids.clone().count();
         let cause = if count > MAX_LISTED {
             format!("{effect} It is one of {count} such groups.")
@@ -256,8 +260,8 @@ pub(super) fn of_cluster(
         // Nodes also report `Quota` for a group that lacks disk space. If any disk is low, the title names both causes.
         let mut disks = nodes.iter().filter_map(|node| node.log);
         let may_be_low_disk = health == Health::Quota && disks.any(|log| is_disk_low(&log));
-        let title = |id| {
-            let name = name(id).unwrap_or_default();
+        let title_of = |id| {
+            let name = name_of(id).unwrap_or_default();
             if may_be_low_disk {
                 return label(id, &name) + " is near its quota, or has no disk space";
             }
@@ -265,7 +269,7 @@ pub(super) fn of_cluster(
         };
         problems.extend(group_ids.take(MAX_LISTED).map(|group_id| Problem {
             group_id,
-            ..problem(health, title(group_id), &cause, Vec::new())
+            ..problem(health, title_of(group_id), &cause, Vec::new())
         }));
     }
     if let Some(directory) = directory {
@@ -278,24 +282,24 @@ pub(super) fn of_cluster(
         .iter()
         .all(|problem| problem.health() < Health::Damaged)
     {
-        problems.extend(serving::failing(nodes, &name));
+        problems.extend(serving::failing(nodes, &name_of));
     }
-    let listed = groups.iter().filter(is_full).take(MAX_LISTED);
-    problems.extend(listed.map(|(id, _)| at_quota(*id, &full[id])));
+    let listed = groups.iter().filter(is_at_quota).take(MAX_LISTED);
+    problems.extend(listed.map(|(id, _)| at_quota(*id, &names_at_quota[id])));
     let listed = groups
         .iter()
         .filter(|(id, _)| alarmed.contains(id))
         .take(MAX_LISTED);
-    problems.extend(listed.map(|(id, _)| with_alarm(*id, &name(*id).unwrap_or_default())));
-    // A full disk is listed before the warnings that it causes in its groups.
-    let full_disks = nodes
+    problems.extend(listed.map(|(id, _)| with_alarm(*id, &name_of(*id).unwrap_or_default())));
+    // Within one severity, a node's full disk is listed first, and thus before the warnings that it causes in its groups.
+    let nodes_with_full_disk = nodes
         .iter()
         .filter(|node| node.condition() == NodeCondition::DiskFull);
-    let full_disks: BTreeSet<_> = full_disks.map(|node| node.node_id).collect();
+    let nodes_with_full_disk: BTreeSet<_> = nodes_with_full_disk.map(|node| node.node_id).collect();
     problems.sort_by_key(|it| {
         (
             Reverse(it.health),
-            !full_disks.contains(&it.node_id),
+            !nodes_with_full_disk.contains(&it.node_id),
             it.node_id,
         )
     });
@@ -366,10 +370,10 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         let healing = directory.and_then(|it| planner::healing_seat(id, it, nodes));
         return healing.or_else(|| Some(of_silent_node(node, nodes, state)));
     }
-    let node_problem = |health, state: &str, cause: &str, remedies| {
+    let node_problem = |health, predicate: &str, cause: &str, remedies| {
         Some(problem(
             health,
-            format!("Node {id} {state}"),
+            format!("Node {id} {predicate}"),
             cause,
             remedies,
         ))
@@ -380,28 +384,25 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
             "",
         )]
     };
-    let restart = || {
+    let check_disk = || {
         vec![remedy(
             "Look for errors of the disk in the node's log. Restart the node if it stays so after the repair.",
             "journalctl -u multiraft -n 50",
         )]
     };
-    match (
-        node.condition(),
-        node.certificate_days,
-        node.log.filter(is_disk_low).map(|log| log.free_bytes),
-    ) {
+    let free_bytes_if_low = node.log.filter(is_disk_low).map(|log| log.free_bytes);
+    match (node.condition(), node.certificate_days, free_bytes_if_low) {
         (NodeCondition::Failed, ..) => node_problem(
             Health::Damaged,
             "has failed",
             "Its log or its store has failed. It serves nothing until it restarts. `serve` does so once the disk works.",
-            restart(),
+            check_disk(),
         ),
         (NodeCondition::Stuck, ..) => node_problem(
             Health::Damaged,
             "is stuck",
             "Its disk hangs, fails or is too slow. It hands over its groups until the disk works again.",
-            restart(),
+            check_disk(),
         ),
         (NodeCondition::DiskFull, ..) => node_problem(
             Health::Quota,
@@ -434,7 +435,7 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
 
 /// Whether the disk is short of space. At least half must be used, so that a small volume is not always reported.
 ///
-/// A capacity of 0 means that the volume's size is unknown.
+/// A capacity of 0 means that the volume's size is unknown. A disk that reports 0 free bytes does not count as low.
 fn is_disk_low(log: &multiraft_proto::admin::LogStatus) -> bool {
     let is_half_used = log.capacity_bytes == 0 || log.free_bytes < log.capacity_bytes / 2;
     is_half_used && (1..LOW_DISK_BYTES).contains(&log.free_bytes)

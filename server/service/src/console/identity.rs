@@ -6,7 +6,12 @@
 //! with each member's *incarnation*: the random id of its data directory. Replicas with the same membership are reported together,
 //! in one [`Roster`].
 //!
-//! Each rule compares replicas only as far as they have applied the log, so a lagging replica is not reported as a conflict.
+//! Two replicas with the same group id *contradict* each other in three cases:
+//! 1. Their memberships differ, although each has applied the log up to the index of the other's membership.
+//! 2. One has applied the log that far, and records a different incarnation for the other's node than that node reports.
+//! 3. Both lead, one does not list the other as a member, and a majority backs the unlisted one.
+//!
+//! The conditions on the applied index keep a lagging replica from being reported as a conflict.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +29,7 @@ pub(super) enum Conflict {
         name: String,
         nodes: [u32; 2],
     },
-    /// Several groups have this name. The last of them has replicas on these nodes.
+    /// Several `groups` have this name. `nodes` have the replicas of the group with the highest id, which the remedy renames.
     Name {
         name: String,
         groups: Vec<u32>,
@@ -91,25 +96,27 @@ impl Replica<'_> {
         self.identity.applied_index >= other.identity.membership_index
     }
 
-    /// Whether this replica's membership records an incarnation for the other node that differs from the one which that node reports.
-    /// The result is false while this replica lags behind the other's membership.
-    fn has_other_incarnation_of(&self, other: &Self) -> bool {
+    /// Whether this replica's membership records a different incarnation for `other`'s node than that node reports (case 2).
+    /// The result is false until this replica has applied the log up to `other`'s membership.
+    fn disputes_incarnation_of(&self, other: &Self) -> bool {
         let recorded = self.roster.members.get(&other.node).copied().unwrap_or(0);
         self.has_applied_membership_of(other) && recorded != 0 && recorded != other.incarnation
     }
 
     /// Whether a majority of the members report the same membership as this replica. A deposed leader has no such majority.
-    fn has_majority(&self, all: &[Self]) -> bool {
+    fn is_backed_by_majority(&self, all: &[Self]) -> bool {
         let members = &self.roster.members;
         let agree =
             |other: &&Self| other.roster.members == *members && members.contains_key(&other.node);
         2 * all.iter().filter(agree).count() > members.len()
     }
 
-    /// Whether both replicas are leaders, and `other` is backed by a majority although this replica's membership does not list it.
+    /// Whether both replicas are leaders, and `other` is backed by a majority although this replica does not list it (case 3).
     fn has_competing_leader(&self, other: &Self, all: &[Self]) -> bool {
         let both_lead = self.identity.is_leader && other.identity.is_leader;
-        both_lead && !self.roster.members.contains_key(&other.node) && other.has_majority(all)
+        both_lead
+            && !self.roster.members.contains_key(&other.node)
+            && other.is_backed_by_majority(all)
     }
 
     /// Whether the two replicas cannot belong to the same group. `all` has every reported replica with their group id.
@@ -117,9 +124,9 @@ impl Replica<'_> {
         let both_have_applied =
             self.has_applied_membership_of(other) && other.has_applied_membership_of(self);
         let rejects = |one: &Self, other| {
-            one.has_other_incarnation_of(other) || one.has_competing_leader(other, all)
+            one.disputes_incarnation_of(other) || one.has_competing_leader(other, all)
         };
-        // Two replicas of one log have the same members once each has applied the other's membership.
+        // Two replicas of one log have the same members once each has applied the other's membership (case 1).
         (both_have_applied && self.roster.members != other.roster.members)
             || rejects(self, other)
             || rejects(other, self)
@@ -145,25 +152,25 @@ pub(super) fn conflicts(reports: &BTreeMap<u32, Identities>) -> Vec<Conflict> {
             }
         }
     }
-    let (mut found, mut names) = (Vec::new(), BTreeMap::<&str, Vec<u32>>::new());
+    let (mut found, mut groups_by_name) = (Vec::new(), BTreeMap::<&str, Vec<u32>>::new());
     for (&group, replicas) in &groups {
         let name = newest_name(replicas);
         if !name.is_empty() {
-            names.entry(name).or_default().push(group);
+            groups_by_name.entry(name).or_default().push(group);
         }
-        let nodes = replicas.iter().enumerate().find_map(|(index, one)| {
+        let contradicting_pair = replicas.iter().enumerate().find_map(|(index, one)| {
             let other = replicas[index + 1..]
                 .iter()
                 .find(|other| one.contradicts(other, replicas))?;
             Some([one.node, other.node])
         });
-        found.extend(nodes.map(|nodes| Conflict::Histories {
+        found.extend(contradicting_pair.map(|nodes| Conflict::Histories {
             group,
             name: name.to_owned(),
             nodes,
         }));
     }
-    for (name, groups_with_name) in names {
+    for (name, groups_with_name) in groups_by_name {
         // The pattern matches two or more groups.
         if let [_, .., last] = groups_with_name[..] {
             let nodes = groups[&last].iter().map(|replica| replica.node).collect();

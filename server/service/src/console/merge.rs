@@ -41,10 +41,8 @@ pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
 
 /// Decodes the output of `pack` into group ids and their health. A health value that only a newer version knows counts as degraded.
 pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
-    let ids = map
-        .runs
-        .as_chunks()
-        .0
+    let (runs, _incomplete_run) = map.runs.as_chunks();
+    let ids = runs
         .iter()
         .flat_map(|&[first, count]| (first..=u32::MAX).take(count as usize));
     ids.zip(map.states.bytes().map(|digit| {
@@ -65,12 +63,12 @@ pub fn durable_entries(series: &Series) -> &[f32] {
 
 /// Builds the overview on node `node_id`, from the `reports` of all nodes by node id.
 ///
-/// `full` has the names of the groups that have reached their quota. `directory` is the state of the cluster's metadata group, if
-/// there is one.
+/// `names_at_quota` has the names of the groups that have reached their quota, by id. `directory` is the state of the cluster's
+/// metadata group, if there is one.
 pub(super) fn overview(
     node_id: u32,
     reports: &BTreeMap<u32, Report>,
-    full: &BTreeMap<u32, String>,
+    names_at_quota: &BTreeMap<u32, String>,
     directory: Option<&Directory>,
 ) -> OverviewResponse {
     let mut nodes: Vec<Node> = reports
@@ -89,26 +87,32 @@ pub(super) fn overview(
         node.api_address
             .retain(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
     }
-    let mut groups = groups(reports, &nodes);
+    let mut groups = merge_group_health(reports, &nodes);
     if let Some(directory) = directory {
         // The directory's records cover what the reports miss, such as a group whose voters are all down.
         groups = directory.correct(groups, &nodes);
     }
-    let name = |id| {
+    let name_of = |id| {
         let recorded = directory.and_then(|directory| Some(&directory.catalog.group(id)?.name));
         let reported = || reports.values().find_map(|report| report.names.get(&id));
         recorded.or_else(reported).cloned()
     };
     // An obstacle is a condition that stops a group's writes although it has a leader, such as an etcd alarm or a full disk.
     let obstacles = Obstacles::new(reports, &nodes);
-    let mut problems =
-        diagnosis::of_cluster(&nodes, &groups, full, &obstacles.alarmed, name, directory);
+    let mut problems = diagnosis::of_cluster(
+        &nodes,
+        &groups,
+        names_at_quota,
+        &obstacles.alarmed,
+        name_of,
+        directory,
+    );
     if groups.iter().any(|(_, health)| *health != Health::Healthy) {
         problems.extend(diagnosis::broken_links(reports));
     }
     // The directory has been diagnosed above, but is not shown among the groups.
     groups.retain(|(id, _)| directory.is_none() || !is_directory(*id));
-    let stopped_groups = obstacles.count_stopped(&groups, full);
+    let stopped_groups = obstacles.count_stopped(&groups, names_at_quota);
     show_as_damaged(&mut groups, &obstacles.alarmed);
     OverviewResponse {
         node_id,
@@ -116,7 +120,7 @@ pub(super) fn overview(
         role: String::new(),
         problems,
         groups: Some(pack(&groups)),
-        activity: Some(activity(
+        activity: Some(merge_activity(
             reports
                 .values()
                 .filter_map(|report| report.activity.as_ref()),
@@ -148,9 +152,12 @@ pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Confli
     overview.groups = Some(pack(&groups));
 }
 
-/// Returns each group's health: the worst value among its running replicas that know a leader, or `NoLeader` if there are none.
-/// An otherwise healthy group is degraded if one of its replicas knows no leader, because that replica is cut off.
-fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
+/// Returns each group's health, from the reports of its replicas on running nodes. `Health` is ordered from good to bad.
+///
+/// - The group has the worst health among the replicas that know a leader.
+/// - If no replica knows a leader, the group has the health `NoLeader`.
+/// - An otherwise healthy group is degraded if one of its replicas knows no leader, because that replica is cut off.
+fn merge_group_health(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)> {
     let mut replicas = Vec::new();
     for node in nodes {
         let reported = reports
@@ -164,44 +171,45 @@ fn groups(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u32, Health)>
     }
     replicas.sort_by_key(|(id, _)| *id); // each node's list is already sorted, so this only merges the lists
     let merged = replicas
-        .chunk_by(|one, next| one.0 == next.0)
+        .chunk_by(|(id, _), (next_id, _)| id == next_id)
         .map(|replicas| {
             let mut reported = replicas.iter().filter_map(|(_, health)| *health);
-            let health = match reported
+            let knowing_leader = reported
                 .clone()
-                .filter(|health| *health != Health::NoLeader)
-                .max()
-            {
+                .filter(|health| *health != Health::NoLeader);
+            let health = match knowing_leader.max() {
                 Some(Health::Healthy) if reported.any(|health| health == Health::NoLeader) => {
                     Health::Degraded
                 }
                 worst => worst.unwrap_or(Health::NoLeader),
             };
-            (replicas[0].0, health)
+            let (id, _) = replicas[0];
+            (id, health)
         });
     merged.collect()
 }
 
 /// Merges the nodes' activity. Rates are added, and each latency is the highest of any node.
-fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
-    let (mut all, mut loads) = (Activity::default(), BTreeMap::<u32, GroupLoad>::new());
+fn merge_activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
+    let (mut merged, mut loads) = (Activity::default(), BTreeMap::<u32, GroupLoad>::new());
     for node in nodes {
-        if let (sum, Some(own)) = (all.series.get_or_insert_default(), &node.series) {
-            for (sum, own) in [
-                (&mut sum.puts, &own.puts),
-                (&mut sum.gets, &own.gets),
-                (&mut sum.entries, &own.entries),
-                (&mut sum.syncs, &own.syncs),
+        let sum = merged.series.get_or_insert_default();
+        if let Some(of_node) = &node.series {
+            for (sum, of_node) in [
+                (&mut sum.puts, &of_node.puts),
+                (&mut sum.gets, &of_node.gets),
+                (&mut sum.entries, &of_node.entries),
+                (&mut sum.syncs, &of_node.syncs),
             ] {
-                combine(sum, own, std::ops::Add::add);
+                combine(sum, of_node, std::ops::Add::add);
             }
             combine(
                 &mut sum.durable_entries,
-                durable_entries(own),
+                durable_entries(of_node),
                 std::ops::Add::add,
             );
-            combine(&mut sum.p50, &own.p50, f32::max);
-            combine(&mut sum.p99, &own.p99, f32::max);
+            combine(&mut sum.p50, &of_node.p50, f32::max);
+            combine(&mut sum.p99, &of_node.p99, f32::max);
         }
         for load in node.busiest.iter().take(MAX_BUSIEST) {
             let sum = loads.entry(load.group_id).or_insert_with(|| GroupLoad {
@@ -211,25 +219,26 @@ fn activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
             sum.units += load.units;
             sum.is_throttled |= load.is_throttled;
         }
-        all.events
+        merged
+            .events
             .extend(node.events.iter().take(MAX_EVENTS).cloned());
-        all.slow.extend(node.slow.iter().take(MAX_SLOW).cloned());
+        merged.slow.extend(node.slow.iter().take(MAX_SLOW).cloned());
     }
-    all.busiest = loads.into_values().collect();
-    all.busiest.sort_by(|a, b| b.units.total_cmp(&a.units));
-    all.busiest.truncate(MAX_BUSIEST);
-    all.events.sort_by(|a, b| b.time.cmp(&a.time));
-    all.events.truncate(MAX_EVENTS);
-    all.slow.sort_by_key(|slow| Reverse(slow.begin_micros));
-    all.slow.truncate(MAX_SLOW);
-    all
+    merged.busiest = loads.into_values().collect();
+    merged.busiest.sort_by(|a, b| b.units.total_cmp(&a.units));
+    merged.busiest.truncate(MAX_BUSIEST);
+    merged.events.sort_by(|a, b| b.time.cmp(&a.time));
+    merged.events.truncate(MAX_EVENTS);
+    merged.slow.sort_by_key(|slow| Reverse(slow.begin_micros));
+    merged.slow.truncate(MAX_SLOW);
+    merged
 }
 
-/// Merges one node's samples (`own`) into the cluster's samples (`sum`), position by position.
-fn combine(sum: &mut Vec<f32>, own: &[f32], merge_sample: fn(f32, f32) -> f32) {
-    sum.resize(sum.len().max(own.len()).min(SAMPLES), 0.0);
-    for (sum, own) in sum.iter_mut().zip(own) {
-        *sum = merge_sample(*sum, *own);
+/// Merges one node's samples (`of_node`) into the cluster's samples (`sum`), position by position.
+fn combine(sum: &mut Vec<f32>, of_node: &[f32], merge_sample: fn(f32, f32) -> f32) {
+    sum.resize(sum.len().max(of_node.len()).min(SAMPLES), 0.0);
+    for (sum, of_node) in sum.iter_mut().zip(of_node) {
+        *sum = merge_sample(*sum, *of_node);
     }
 }
 
@@ -308,7 +317,7 @@ mod tests {
             }),
             ..Activity::default()
         });
-        let sum = activity(nodes.iter()).series.unwrap_or_default();
+        let sum = merge_activity(nodes.iter()).series.unwrap_or_default();
         assert_eq!((sum.entries, sum.durable_entries), (vec![10.0], vec![13.0]));
     }
 }

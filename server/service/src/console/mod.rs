@@ -11,6 +11,8 @@
 //! A cluster may have a directory: a group that stores a record of each group and of each enrolled (registered) node. The console
 //! then also uses those records. A node that does not respond is *silent*, and its field `silence` has the reason. A *retired*
 //! node has been removed from the cluster for good. A *tenant* is the set of clients of one group.
+//!
+//! An *inquiry* is a request to a peer's Raft port. The peer's `Reporter` serves it, and responds with a `Report`.
 
 mod diagnosis;
 mod directory;
@@ -63,22 +65,22 @@ const CONFLICTS_CACHE_TIME: Duration = Duration::from_secs(5);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a retired node may take for a report. Most retired nodes no longer exist.
 const RETIRED_TIMEOUT: Duration = Duration::from_millis(500);
-/// The number of nodes at which the console stops asking further nodes that only their peers know. Enrolled nodes are always asked.
+/// The console discovers nodes through the peer lists in reports, until it has asked this many. Enrolled nodes are asked regardless.
+/// The same limit applies to the retired nodes that are checked.
 const MAX_NODES: usize = 256;
 
 /// Gathers and merges the nodes' reports.
 pub(crate) struct Console {
     reporter: Arc<Reporter>,
     cached: Mutex<CachedOverview>,
-    /// Limits how many groups are examined in detail at once, because a peer serves only a few inquiries (requests on its Raft port)
-    /// at a time.
+    /// Limits how many groups are examined in detail at once, because a peer serves only a few inquiries at a time.
     group_permits: Semaphore,
 }
 
 #[derive(Default)]
 struct CachedOverview {
     /// The time of the last round of reports.
-    at: Option<Instant>,
+    reports_at: Option<Instant>,
     /// The last report of each node, including nodes that have stopped responding.
     reports: BTreeMap<u32, Report>,
     view: Arc<View>,
@@ -86,7 +88,7 @@ struct CachedOverview {
     conflicts_at: Option<Instant>,
     conflicts: Vec<Conflict>,
     /// The problems of retired nodes that still run. They are refreshed together with `conflicts`.
-    retired: Vec<Problem>,
+    retired_node_problems: Vec<Problem>,
 }
 
 /// The outcome of one round of reports.
@@ -112,7 +114,7 @@ impl Console {
 
     /// Samples the node's counters periodically for its history of rates, until the future is dropped.
     pub async fn keep_history(self: Arc<Self>) {
-        self.reporter.history.keep(self.node()).await;
+        self.reporter.history.run_sampler(self.node()).await;
     }
 
     pub async fn overview(&self) -> OverviewResponse {
@@ -133,11 +135,11 @@ impl Console {
             shipper.ok_or_else(|| Status::failed_precondition("this node has no bucket"))?;
         let points = shipper.restore_points(group).await?;
         let rows = points.iter().rev().map(|(timeline, range)| {
-let [first, last] = [range.first, range.last].map(|end| {
-json!({"revision": end.revision.to_string(), "time": end.time.to_string()})
-});
-json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "last": last})
-});
+            let [first, last] = [range.first, range.last].map(|end| {
+                json!({"revision": end.revision.to_string(), "time": end.time.to_string()})
+            });
+            json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "last": last})
+        });
         Ok(rows.collect::<Value>().to_string().into())
     }
 
@@ -146,11 +148,12 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     pub async fn group(&self, named: GroupRef, role: Role) -> Result<GroupResponse, Status> {
         let view = self.current_view().await;
         let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
+        // The directory's record resolves a name to an id. Without a record, each node resolves the name itself.
         let recorded =
             directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
         let group_selector =
             recorded.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
-        let mut replicas = self.replicas(nodes, group_selector).await;
+        let mut replicas = self.gather_replicas(nodes, group_selector).await;
         let found = replicas
             .iter()
             .find_map(|replica| Some(replica.status.as_ref()?.group_id));
@@ -159,7 +162,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         })?;
         if matches!(named, GroupRef::Name(_)) && recorded.is_none() {
             // Ask again by id, because a replica that has no data yet does not know its group's name.
-            replicas = self.replicas(nodes, id.to_string()).await;
+            replicas = self.gather_replicas(nodes, id.to_string()).await;
         }
         for replica in replicas.iter_mut().filter(|_| role < Role::Operate) {
             replica.watches.clear();
@@ -186,30 +189,30 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
         Ok(report.await.map_err(failed)?.outcome)
     }
 
-    /// Requests a report on the subject `about` from node `id`, which may be this node. An error is the reason why no report arrived.
+    /// Requests a report on `subject` from node `id`, which may be this node. An error is the reason why no report arrived.
     fn request_report(
         &self,
         id: u32,
         address: &str,
-        about: About,
+        subject: About,
     ) -> impl Future<Output = Result<Report, String>> + use<> {
         let (reporter, address) = (Arc::clone(&self.reporter), address.to_owned());
-        let timeout = if matches!(about, About::Upkeep(_)) {
+        let timeout = if matches!(subject, About::Upkeep(_)) {
             INQUIRY_TIME
         } else {
             REPORT_TIMEOUT
         };
         async move {
-            let (node, about) = (NodeId::new(id).ok_or("there is no node 0")?, Some(about));
+            let (node, subject) = (NodeId::new(id).ok_or("there is no node 0")?, Some(subject));
             let report = if node == reporter.node().about.node {
-                tokio::time::timeout(timeout, reporter.respond(node, about))
+                tokio::time::timeout(timeout, reporter.respond(node, subject))
                     .await
                     .map_err(|_| "its shards are too slow")?
             } else {
                 inquire(
                     reporter.node(),
                     (node, &address),
-                    Inquiry { about },
+                    Inquiry { about: subject },
                     timeout,
                 )
                 .await?
@@ -248,12 +251,13 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
                     node.wish() != Wish::Retired
                 });
                 if is_wanted && !reports.contains_key(&id) {
-                    reports.insert(id, Report::default());
+                    reports.insert(id, Report::default()); // a placeholder, so that the node is asked only once
                     let request =
                         self.request_report(id, &address, About::Overview(OverviewRequest {}));
                     requests.spawn(async move { (id, address, request.await) });
                 }
             }
+            // The round ends when no request is pending.
             let Some(Ok((id, address, response))) = requests.join_next().await else {
                 return reports;
             };
@@ -286,7 +290,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     }
 
     /// Collects the tenants' usage from the nodes that respond.
-    async fn usages(&self, reports: &BTreeMap<u32, Report>) -> Vec<Usage> {
+    async fn gather_usage(&self, reports: &BTreeMap<u32, Report>) -> Vec<Usage> {
         let nodes = reports.values().flat_map(|report| &report.node);
         let requests = nodes.filter(|node| node.silence.is_empty()).map(|node| {
             let operations = Arc::clone(&self.reporter.operations);
@@ -314,7 +318,10 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     /// Returns the cached view, after a new round of reports if the cache has expired.
     async fn current_view(&self) -> Arc<View> {
         let mut cached = self.cached.lock().await;
-        if cached.at.is_none_or(|at| at.elapsed() >= CACHE_TIME) {
+        if cached
+            .reports_at
+            .is_none_or(|at| at.elapsed() >= CACHE_TIME)
+        {
             let mut directory = Directory::copy(self.node());
             // The survey is the cluster's state as the directory's leader sees it.
             let (reports, survey) = tokio::join!(
@@ -324,26 +331,40 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             if let (Some(directory), Ok(survey)) = (&mut directory, survey) {
                 directory.survey = survey;
             }
-            let own = self.node().about.node.get();
+            let own_id = self.node().about.node.get();
             let mut tenants = Arc::clone(&cached.view.tenants);
             if !tenants.is_fresh() {
-                tenants =
-                    Table::merge(&reports, self.usages(&reports).await, directory.as_ref()).into();
+                tenants = Table::merge(
+                    &reports,
+                    self.gather_usage(&reports).await,
+                    directory.as_ref(),
+                )
+                .into();
             }
-            let mut overview = merge::overview(own, &reports, &tenants.full, directory.as_ref());
+            let mut overview = merge::overview(
+                own_id,
+                &reports,
+                &tenants.names_at_quota,
+                directory.as_ref(),
+            );
             self.explain_worst_group(&mut overview, directory.as_ref())
                 .await;
             if cached
                 .conflicts_at
                 .is_none_or(|at| at.elapsed() >= CONFLICTS_CACHE_TIME)
             {
-                cached.conflicts = self.conflicts(&overview.nodes, directory.as_ref()).await;
-                cached.retired = self.running_retired(directory.as_ref()).await;
+                cached.conflicts = self
+                    .find_conflicts(&overview.nodes, directory.as_ref())
+                    .await;
+                cached.retired_node_problems =
+                    self.diagnose_retired_nodes(directory.as_ref()).await;
                 cached.conflicts_at = Some(Instant::now());
             }
-            overview.problems.extend_from_slice(&cached.retired);
+            overview
+                .problems
+                .extend_from_slice(&cached.retired_node_problems);
             merge::add_conflicts(&mut overview, &cached.conflicts);
-            (cached.at, cached.reports) = (Some(Instant::now()), reports);
+            (cached.reports_at, cached.reports) = (Some(Instant::now()), reports);
             cached.view = Arc::new(View {
                 overview,
                 directory,
@@ -358,7 +379,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
     ///
     /// With a directory, only diverged histories of existing groups are returned. The directory assigns the names, and reports
     /// their conflicts itself.
-    async fn conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
+    async fn find_conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
         let responding = nodes.iter().filter(|node| node.silence.is_empty());
         let requests = responding.map(|node| {
             let id = node.node_id;
@@ -379,7 +400,7 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
 
     /// Returns a problem for each retired node (one that was removed from the cluster) that responds and still has replicas.
     /// A retired node is not contacted if another node has taken over its address.
-    async fn running_retired(&self, directory: Option<&Directory>) -> Vec<Problem> {
+    async fn diagnose_retired_nodes(&self, directory: Option<&Directory>) -> Vec<Problem> {
         let nodes = directory
             .into_iter()
             .flat_map(|directory| directory.catalog.nodes());
@@ -419,7 +440,9 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
             return;
         };
         let nodes = &mut overview.nodes.clone();
-        let replicas = self.replicas(nodes, worst.group_id.to_string()).await;
+        let replicas = self
+            .gather_replicas(nodes, worst.group_id.to_string())
+            .await;
         let mut found = diagnosis::of_group(&replicas, nodes, directory).into_iter();
         if let Some(same) = found
             .find(|problem| (problem.group_id, problem.health) == (worst.group_id, worst.health))
@@ -430,15 +453,15 @@ json!({"groupId": timeline.group, "timeline": timeline.number, "first": first, "
 
     /// Returns the replicas of a group, the most up to date first.
     /// A node that does not respond is marked as silent in `nodes`, so that the diagnosis does not conclude that it lacks a replica.
-    async fn replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
+    async fn gather_replicas(&self, nodes: &mut [Node], group: String) -> Vec<Replica> {
         let _permit = self.group_permits.acquire().await;
-        let about = About::Group(GroupRequest { group });
+        let subject = About::Group(GroupRequest { group });
         let responding = nodes
             .iter()
             .enumerate()
             .filter(|(_, node)| node.silence.is_empty());
         let requests = responding.map(|(index, node)| {
-            let request = self.request_report(node.node_id, &node.raft_address, about.clone());
+            let request = self.request_report(node.node_id, &node.raft_address, subject.clone());
             async move { (index, request.await) }
         });
         let mut replicas = Vec::new();

@@ -52,16 +52,21 @@ pub(crate) struct Reporter {
     log: Cached<Arc<LogSpace>>,
 }
 
-/// A value and the time at which it was computed.
 #[derive(Default)]
-struct Cached<T>(Mutex<Option<(Instant, T)>>);
+struct Cached<T> {
+    /// The last value, with the time at which it was computed.
+    last: Mutex<Option<(Instant, T)>>,
+}
 
 impl<T: Clone> Cached<T> {
     /// Returns the cached value if it is younger than `max_age`. Otherwise awaits `make`, and caches its result.
     async fn get(&self, max_age: Duration, make: impl Future<Output = T>) -> T {
-        match &mut *self.0.lock().await {
+        match &mut *self.last.lock().await {
             Some((at, value)) if at.elapsed() < max_age => value.clone(),
-            stale => stale.insert((Instant::now(), make.await)).1.clone(),
+            stale => {
+                let (_, value) = stale.insert((Instant::now(), make.await));
+                value.clone()
+            }
         }
     }
 }
@@ -77,14 +82,15 @@ impl Reporter {
         }
     }
 
-    /// Returns the node's parts. `host` is the Raft engine, `gate` admits client requests, and `events` tracks replica states.
+    /// Returns the node's parts. `about` has its id and addresses, `host` is the Raft engine, `gate` admits client requests, and
+    /// `events` tracks the states of replicas.
     pub fn node(&self) -> &NodeParts {
         &self.operations.node
     }
 
-    /// Serves the console on node `from` with a report on the subject `about`. A failure is returned in the report's field `error`.
-    pub async fn respond(&self, from: NodeId, about: Option<About>) -> Report {
-        self.try_respond(from, about)
+    /// Serves the console on node `from` with a report on `subject`. A failure is returned in the report's field `error`.
+    pub async fn respond(&self, from: NodeId, subject: Option<About>) -> Report {
+        self.try_respond(from, subject)
             .await
             .unwrap_or_else(|status| Report {
                 error: status.message().to_owned(),
@@ -92,10 +98,10 @@ impl Reporter {
             })
     }
 
-    async fn try_respond(&self, from: NodeId, about: Option<About>) -> Result<Report, Status> {
+    async fn try_respond(&self, from: NodeId, subject: Option<About>) -> Result<Report, Status> {
         let unknown = || Status::unimplemented("its version does not know the question");
         let mut report = Report::default();
-        match about.ok_or_else(unknown)? {
+        match subject.ok_or_else(unknown)? {
             About::Overview(_) => report = self.report.get(CACHE_TIME, self.overview()).await,
             About::Group(request) => report.replica = self.replica(from, &request.group).await?,
             About::Upkeep(request) => report.outcome = self.upkeep(from, request.action).await?,
@@ -118,13 +124,13 @@ impl Reporter {
             gate,
             ..
         } = self.node();
-        // `judge` runs the node's health checks, and returns their conclusions.
+        // The verdicts are the conclusions of the node's health checks.
         let verdicts = self.node().judge();
-        // `survey` summarises the Raft state of each group, sorted by id.
+        // The engine's `survey` summarises the Raft state of each group, sorted by id.
         let summaries = host.survey(&events.connected()).await;
         let mut groups: Vec<_> = summaries
             .iter()
-            .map(|summary| (summary.group.0, health(summary)))
+            .map(|summary| (summary.group.0, raft_health(summary)))
             .collect();
         // The state machine's `survey` adds further problems: etcd's CORRUPT alarm, or a nearly full quota. A group is "without room"
         // if its quorum needs a voter whose disk is too full for new data. Such a group also gets the health `Quota`.
@@ -137,7 +143,8 @@ impl Reporter {
             if (is_corrupt || is_nearly_full)
                 && let Ok(index) = groups.binary_search_by_key(&group.0, |(id, _)| *id)
             {
-                groups[index].1 = groups[index].1.max(if is_corrupt {
+                let (_, group_health) = &mut groups[index];
+                *group_health = (*group_health).max(if is_corrupt {
                     Health::Damaged
                 } else {
                     Health::Quota
@@ -154,7 +161,7 @@ impl Reporter {
             .collect();
         // This is the time on which the node and its peers agree, in seconds since 1970.
         let now = clock::agreed().as_secs().cast_signed();
-        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let space = self.operations.log_status(&*self.cached_log_space().await);
         let missing = gate.backend().missing_replicas();
         let failing = verdicts
@@ -165,7 +172,7 @@ impl Reporter {
                 group_id: group.0,
                 member_id: member.get(),
             });
-        let counted = summaries
+        let counted_groups = summaries
             .iter()
             .filter(|it| self.is_counted_group(it.group));
         // `expiry` is the time at which the first of the node's certificates expires.
@@ -176,20 +183,20 @@ impl Reporter {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             condition: NodeCondition::from(verdicts.condition()).into(),
-            groups: count(counted.clone().count()),
-            leads: count(
-                counted
+            groups: to_u32(counted_groups.clone().count()),
+            leads: to_u32(
+                counted_groups
                     .filter(|summary| summary.leader == Some(about.node))
                     .count(),
             ),
-            cores: self.history.0.lock().1, // the CPU cores used in the last sampling period
+            cores: self.history.samples.lock().cores,
             memory_bytes: process::resident_bytes().unwrap_or_default(),
             memory_shortage: self.memory_shortage(),
             log: Some(space),
             certificate_days: expiry.map(|end| (end - now).div_euclid(DAY_SECONDS)),
             refused_files: refused_files.map(str::to_owned).collect(),
-            missing_replicas: count(missing.len()),
-            replaying_replicas: count(verdicts.catching_up().len()),
+            missing_replicas: to_u32(missing.len()),
+            replaying_replicas: to_u32(verdicts.catching_up().len()),
             lossy_peers: verdicts.lossy_peers.iter().map(|peer| peer.get()).collect(),
             stalled_peers: verdicts
                 .stalled_voters
@@ -198,8 +205,8 @@ impl Reporter {
                 .collect(),
             failing: failing.collect(),
             // A withdrawn replica has its data, but must not serve.
-            conflicting_replicas: count(events.count_withdrawn(Withdrawal::Conflict)),
-            rolled_back_replicas: count(events.count_withdrawn(Withdrawal::RolledBack)),
+            conflicting_replicas: to_u32(events.count_withdrawn(Withdrawal::Conflict)),
+            rolled_back_replicas: to_u32(events.count_withdrawn(Withdrawal::RolledBack)),
             has_conflicting_records: gate.backend().records().is_in_conflict(),
             clock_offset_seconds: clock::offset_seconds(),
             backup: self.operations.shipper.as_ref().map(|it| it.status()),
@@ -224,7 +231,8 @@ impl Reporter {
     /// Returns a warning if the groups' key indexes approach this node's memory limit. It names the group with the largest index,
     /// and counts the groups that may no longer grow.
     fn memory_shortage(&self) -> Option<MemoryShortage> {
-        // `own` returns this node's verdict on its memory. Its `warning` is the group with the largest index.
+        // `growth.own()` is this node's verdict on its memory. During a shortage, its `warning` holds the group with the largest
+        // index, and its `stops` hold the groups that may no longer grow.
         let verdict = self.node().gate.admission.growth.own();
         let largest = verdict.warning?;
         Some(MemoryShortage {
@@ -303,7 +311,7 @@ impl Reporter {
             .newest(MAX_SLOW)
             .into_iter()
             .map(|slow| SlowRequest { node_id, ..slow });
-        let series = Some(self.history.0.lock().0.clone());
+        let series = Some(self.history.samples.lock().series.clone());
         Activity {
             series,
             busiest: busiest.collect(),
@@ -312,9 +320,8 @@ impl Reporter {
         }
     }
 
-    /// Whether a peer is enrolled and not retired.
-    /// Such a peer forwards the calls of any client, so it has the rights of a member in every group.
-    fn is_enrolled(&self, peer: NodeId) -> bool {
+    /// Whether a peer has the rights of a member in every group. An enrolled peer has them, because it forwards the calls of any client.
+    fn is_enrolled_and_not_retired(&self, peer: NodeId) -> bool {
         let catalog = self.node().gate.backend().catalog();
         catalog
             .node(peer.get())
@@ -382,13 +389,15 @@ impl Reporter {
                 machine.largest_leases(group, MAX_LISTED)?,
             ))
         });
-        let size_query = tokio::time::timeout(CACHE_TIME, size_query)
+        let queried = tokio::time::timeout(CACHE_TIME, size_query)
             .await
             .ok()
             .and_then(Result::ok);
-        let (size, leases) = size_query.unwrap_or(((0, replica.bytes), Vec::new()));
-        (replica.revision, replica.bytes) = size;
-        if gate.backend().is_member(group, from.get().into()) || self.is_enrolled(from) {
+        let ((revision, bytes), leases) = queried.unwrap_or(((0, replica.bytes), Vec::new()));
+        (replica.revision, replica.bytes) = (revision, bytes);
+        if gate.backend().is_member(group, from.get().into())
+            || self.is_enrolled_and_not_retired(from)
+        {
             replica.watches = gate.tenant(group).busiest_watches(MAX_LISTED);
             replica.leases = leases
                 .into_iter()
@@ -416,7 +425,7 @@ impl Reporter {
                 Action::Snapshot(request) => is_member(request.group_id),
                 Action::Transfer(request) => is_member(request.group_id),
             };
-            if !is_allowed && !self.is_enrolled(from) {
+            if !is_allowed && !self.is_enrolled_and_not_retired(from) {
                 return Err(Status::permission_denied(
                     "it takes this only from a fellow member: use its own console, or the command",
                 ));
@@ -448,7 +457,7 @@ impl Reporter {
 }
 
 /// Rates a group by its most serious Raft problem. `is_complete` means that all members are reachable.
-fn health(summary: &GroupSummary) -> Health {
+fn raft_health(summary: &GroupSummary) -> Health {
     if summary.leader.is_none() || !summary.has_quorum {
         Health::NoLeader
     } else if summary.is_halted {

@@ -17,7 +17,8 @@ use crate::config::is_at_quota;
 use crate::groups::Backend;
 use crate::operations::Operations;
 
-/// A table is cached for this time multiplied by its number of rows. The cost per second thus does not grow with the cluster.
+/// A table is cached for this time multiplied by its number of rows. A larger table is thus rebuilt less often, and the cost per second
+/// does not grow with the cluster.
 const CACHE_TIME_PER_ROW: Duration = Duration::from_millis(1);
 
 /// Returns the size, limits, load and backup lag of each of this node's replicas.
@@ -31,7 +32,8 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
     // `survey` lists each local group with its size in bytes.
     let replicas = machine.survey().into_iter().map(|(group, bytes, _)| {
         let (rate, is_throttled) = loads.get(&group).copied().unwrap_or_default();
-        // The name is reported only for a group without a record in the cluster's metadata. `Table::merge` prefers the record.
+        // `catalog` is this node's copy of the directory, the group that lists all groups. A name that is recorded there is left out,
+        // because `Table::merge` takes it from the record.
         let is_recorded = backend.catalog().group(group.0).is_some();
         ReplicaUsage {
             group: group.0,
@@ -60,13 +62,14 @@ pub(crate) fn usage(Operations { node, shipper, .. }: &Operations) -> Usage {
 struct Row {
     name: String,
     nodes: Vec<u32>,
-    /// The bytes, quota and rate limit of the largest replica. `None`: no node has reported them.
+    /// The `(bytes, quota, rate limit)` of the largest replica. `None`: no node has reported them.
+    /// It is a tuple because it becomes a JSON array, and because tuples are compared by their first element first.
     largest: Option<(u64, u64, u32)>,
     /// The load in rate-limit units per second, summed over the replicas.
     rate: f64,
     is_throttled: bool,
     /// Whether any replica has reached its quota.
-    is_full: bool,
+    is_at_quota: bool,
     /// The age in seconds of the oldest write that is not in the backup yet.
     backup_lag: Option<u64>,
 }
@@ -79,7 +82,7 @@ impl Row {
         self.backup_lag = self.backup_lag.max(replica.backup_lag);
         self.rate += replica.rate;
         self.is_throttled |= replica.is_throttled;
-        self.is_full |= is_at_quota(replica.bytes, replica.quota);
+        self.is_at_quota |= is_at_quota(replica.bytes, replica.quota);
         if self.name.is_empty() {
             self.name = replica.name;
         }
@@ -91,15 +94,14 @@ impl Row {
 pub(super) struct Table {
     /// The rows as arrays, which `page/tenants.js` reads.
     pub json: Bytes,
-    /// The names of the groups that have reached their quota.
-    pub full: BTreeMap<u32, String>,
+    /// The names of the groups that have reached their quota, by id.
+    pub names_at_quota: BTreeMap<u32, String>,
     /// The time at which the cached table expires.
     fresh_until: Option<Instant>,
 }
 
 impl Table {
-    /// Merges the nodes' usage. A group's name and nodes come from its record in the directory (the group that lists all groups),
-    /// if it has one.
+    /// Merges the nodes' usage. A group's name and nodes come from its record in the directory, if it has one.
     pub fn merge(
         reports: &BTreeMap<u32, Report>,
         usages: Vec<Usage>,
@@ -134,15 +136,15 @@ impl Table {
                 row.largest,
                 row.rate,
                 row.is_throttled,
-                row.is_full,
+                row.is_at_quota,
                 row.backup_lag,
             )
         });
         let json = serde_json::to_vec(&cells.collect::<Vec<_>>()).expect("the rows have no maps");
-        let full = rows.iter().filter(|(_, row)| row.is_full);
+        let at_quota = rows.iter().filter(|(_, row)| row.is_at_quota);
         Self {
             json: json.into(),
-            full: full
+            names_at_quota: at_quota
                 .map(|(group, row)| (*group, row.name.clone()))
                 .collect(),
             fresh_until: Some(
@@ -210,7 +212,7 @@ mod tests {
             table.json,
             r#"[[7,"orders",[1,2],[100,100,0],3.0,false,true,4],[8,"",[3],null,0.0,false,false,null]]"#
         );
-        let problems = overview(1, &reports, &table.full, None).problems;
+        let problems = overview(1, &reports, &table.names_at_quota, None).problems;
         let found: Vec<_> = problems
             .iter()
             .map(|problem| (problem.health(), &*problem.title))

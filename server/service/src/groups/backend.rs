@@ -1,6 +1,15 @@
 //! The interface between the key-value services and the node that runs their Raft groups.
 //!
 //! Request handlers call it through the gate (`gate.rs`). `local.rs` implements it for a running node.
+//!
+//! Four methods tell how usable this node is. Each answers a different question:
+//!
+//! | Method | Question |
+//! |---|---|
+//! | `check_local` | Does the group have a readable state here, however stale? |
+//! | `is_current` | Has that replica caught up once since its start? |
+//! | `check_news` | Does that replica still receive new writes? |
+//! | `check_useful` | Should load balancers send clients to this node? |
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -49,7 +58,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Checks that the group has a local replica whose state may be read, however stale it is.
     ///
-    /// Returns the log index that the state must include to serve the read.
+    /// Returns the log index that the state must include to serve a serializable read.
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError>;
 
     /// Checks that the local replica still receives the group's new writes ("news"). Watches and lock waiters depend on them.
@@ -90,7 +99,7 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Returns the remaining time of lease `id`, as the group's leader measures it after it has applied entry `needed`.
     ///
-    /// `None` means that there is no other node to ask, so the clock of the local state machine applies.
+    /// `Ok(None)` means that this backend has no other node to ask. The caller then uses the clock of the local state machine.
     fn lease_remaining(
         &self,
         group: GroupId,
@@ -104,7 +113,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Reports that a read has found corruption in the group's local state, as `what` describes. The node then replaces that state.
     fn report_damage(&self, group: GroupId, what: String);
 
-    /// Requests that the group's local log is compacted as far as possible.
+    /// Requests that the group's local Raft log is compacted as far as possible. No data of the state machine is lost.
     fn empty_log(&self, group: GroupId) {
         let _ = group;
     }
@@ -114,10 +123,10 @@ pub trait Backend: Send + Sync + 'static {
         let _ = (group, not_to);
     }
 
-    /// Returns the ids of the cluster and of this node.
+    /// Returns the ids of the whole cluster and of this node.
     fn header_info(&self) -> HeaderInfo;
 
-    /// Returns the cluster id for a group's response headers.
+    /// Returns the cluster id for a group's response headers. To etcd's clients each group is a cluster, so it may have its own id.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let _ = group;
         self.header_info().cluster_id
@@ -135,7 +144,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the group's term, as known on this node.
     fn term(&self, group: GroupId) -> u64;
 
-    /// Whether the disk lacks free space for new data. Deletions may still be accepted, because they free space.
+    /// Whether this node's disk lacks free space ("room") for new data. Deletions may still be accepted, because they free space.
     fn lacks_room(&self) -> bool;
 
     /// Whether the group cannot form a quorum without a voter whose disk is too full for new data.

@@ -16,7 +16,7 @@ use crate::error::BackendError;
 
 /// A call's group, and the name by which the client chose it.
 pub(crate) struct Binding<B> {
-    /// The entry point through which etcd requests reach their groups. This copy also stores the name that the client has sent.
+    /// The entry point through which etcd requests reach their groups. This clone also stores the name that the client has sent.
     pub gate: Gate<B>,
     pub group: GroupId,
 }
@@ -43,20 +43,19 @@ impl<B: Backend> Binding<B> {
     /// a fence, the call is also checked against it.
     pub fn check(&self) -> Result<(), Status> {
         let group = self.group;
-        let cause =
-            if self.gate.backend().check_local(group) == Err(BackendError::UnknownGroup(group)) {
-                format!("group {group} was deleted")
-            } else if let Some(name) = self
-                .gate
-                .chosen()
-                .filter(|name| !self.name_selects_group(name))
-            {
-                format!("group {group} was renamed or deleted, and is no longer called {name}")
-            } else if self.gate.has_fence(group) {
-                return self.gate.check_fence(group);
-            } else {
-                return Ok(());
-            };
+        let is_deleted =
+            self.gate.backend().check_local(group) == Err(BackendError::UnknownGroup(group));
+        let cause = if is_deleted {
+            format!("group {group} was deleted")
+        } else if let Some(name) = self.gate.requested_name()
+            && !self.name_selects_group(name)
+        {
+            format!("group {group} was renamed or deleted, and is no longer called {name}")
+        } else if self.gate.has_fence(group) {
+            return self.gate.check_name_and_fence(group);
+        } else {
+            return Ok(());
+        };
         Err(BackendError::Unavailable(cause).into())
     }
 
@@ -83,7 +82,7 @@ impl<B: Backend> Binding<B> {
         }
     }
 
-    /// Runs `call`, and cancels it if [`Self::check`] fails or if the client should move to another member (`Gate::evicted`).
+    /// Runs `call`, and cancels it if [`Self::check`] fails or if the client should move to another member (`Gate::wait_for_eviction`).
     ///
     /// The check runs once more when `call` completes. If it fails, its error replaces the call's result.
     pub async fn guard<T>(

@@ -57,32 +57,37 @@ pub struct EventHub {
     replay_may_have_leader: Notify,
 }
 
-/// The state that a new watcher gets first. It keeps each event as it was originally published.
+/// The state of the node's replicas and connections. It includes the events that describe this state, which a new watcher gets first.
 #[derive(Default)]
 struct NodeState {
     groups: BTreeMap<GroupId, GroupState>,
     /// The groups that this node has left and that continue on other nodes, with their last known members.
     left: BTreeMap<GroupId, Arc<Membership>>,
-    /// The open connections of each peer and kind, each with its address and the event that announced it. One peer may have
-    /// several connections for snapshots. No list is empty.
-    connections: BTreeMap<(NodeId, ConnectionKind), Vec<(PeerAddress, Event)>>,
+    /// The open connections of each peer and kind. One peer may have several connections for snapshots. No list is empty.
+    connections: BTreeMap<(NodeId, ConnectionKind), Vec<OpenConnection>>,
     /// The peers that have connected since the last call of [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
     /// The replicas that have loaded their state, and have not yet caught up with their leader. That phase is called a replay.
-    replays: BTreeMap<GroupId, replays::Replay>,
+    replays: BTreeMap<GroupId, replays::ReplayId>,
     /// The replicas that have lost their leader.
     leaderless: BTreeSet<GroupId>,
     /// The id of the newest replay.
-    last_replay: u64,
+    last_replay_id: u64,
     /// The new replicas that their group has not accepted as members yet. See [`admission`].
     unadmitted: BTreeMap<GroupId, Admission>,
     /// The replicas that have stopped serving but keep their data, with the reason.
     withdrawn: BTreeMap<GroupId, Withdrawal>,
 }
 
+struct OpenConnection {
+    address: PeerAddress,
+    /// The event that has announced the connection.
+    event: Event,
+}
+
 impl NodeState {
-    /// Forgets the pending replay and admission of a replica that has stopped.
-    fn end_service(&mut self, group: GroupId) {
+    /// Handles a replica that has stopped, and so no longer waits to catch up or to be admitted.
+    fn forget_replay_and_admission(&mut self, group: GroupId) {
         self.replays.remove(&group);
         self.unadmitted.remove(&group);
     }
@@ -95,7 +100,7 @@ impl NodeState {
         let open_connections = entry.get_mut();
         if let Some(index) = open_connections
             .iter()
-            .position(|(open_address, _)| open_address == address)
+            .position(|open| open.address == *address)
         {
             open_connections.remove(index);
         }
@@ -109,33 +114,52 @@ impl NodeState {
 #[derive(Default)]
 struct GroupState {
     /// The `MemberReady` event, if the replica is ready, and one `MembershipChanged` event for each member.
-    members: Vec<Event>,
+    member_events: Vec<Event>,
     membership: Arc<Membership>,
-    /// The newest term, its leader, and the event that has reported them.
-    leader: Option<(Term, Option<NodeId>, Event)>,
+    /// The newest term and its leader. `None` until the engine has reported a term.
+    last_leader_update: Option<LeaderUpdate>,
     /// The recent leaders, the newest first.
-    leaders: Vec<Leadership>,
+    leader_history: Vec<Leadership>,
     /// The number of leaders that were seen since the node's start.
     leader_changes: u64,
 }
 
+/// A term and its leader, with the event that has reported them.
+struct LeaderUpdate {
+    term: Term,
+    /// `None` if the term has no known leader.
+    leader: Option<NodeId>,
+    event: Event,
+}
+
 impl GroupState {
+    /// Returns the leader of the newest term, if one is known.
+    fn leader(&self) -> Option<NodeId> {
+        self.last_leader_update.as_ref()?.leader
+    }
+
+    /// Whether the replica has loaded a usable state, and has not halted since.
     fn is_ready(&self) -> bool {
         let is_ready = |event: &Event| matches!(event.event, Some(Kind::MemberReady(_)));
-        self.members.iter().any(is_ready)
+        self.member_events.iter().any(is_ready)
     }
 
     /// Adds an entry to the leader history. Consecutive terms without a leader share one entry, whose `node_id` is 0.
-    fn record_leader(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
-        if leader.is_none() && self.leaders.first().is_none_or(|last| last.node_id == 0) {
+    fn add_to_leader_history(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
+        if leader.is_none()
+            && self
+                .leader_history
+                .first()
+                .is_none_or(|last| last.node_id == 0)
+        {
             return;
         }
         let since = now
             .duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default();
         self.leader_changes += u64::from(leader.is_some());
-        self.leaders.truncate(MAX_LEADERS - 1);
-        self.leaders.insert(
+        self.leader_history.truncate(MAX_LEADERS - 1);
+        self.leader_history.insert(
             0,
             Leadership {
                 since_millis: u64::try_from(since.as_millis()).unwrap_or_default(),
@@ -194,15 +218,15 @@ impl EventHub {
             .filter(|(group, _)| !node_state.withholds(**group));
         let groups = groups.flat_map(|(_, group)| {
             group
-                .members
+                .member_events
                 .iter()
-                .chain(group.leader.iter().map(|leader| &leader.2))
+                .chain(group.last_leader_update.iter().map(|update| &update.event))
         });
         let connections = node_state
             .connections
             .values()
             .flatten()
-            .map(|connection| &connection.1);
+            .map(|connection| &connection.event);
         (
             groups.chain(connections).cloned().collect(),
             self.feed.watch(),
@@ -289,14 +313,16 @@ impl EventSink for EventHub {
                     let nodes = membership.members.keys();
                     let changed = nodes.map(|&node| membership_changed(group, node));
                     let kinds = std::iter::once(Kind::MemberReady(ready)).chain(changed);
-                    let members: Vec<Event> = kinds.map(|kind| timestamped(now, kind)).collect();
-                    // `on_loaded` decides whether the replica's events are withheld. `publish_state` skips withheld events.
+                    let member_events: Vec<Event> =
+                        kinds.map(|kind| timestamped(now, kind)).collect();
+                    // `on_loaded` decides whether the replica's events are withheld.
                     self.on_loaded(&mut node_state, group, &membership);
-                    for event in &members {
-                        self.publish_state(&node_state, group, event.clone());
+                    for event in &member_events {
+                        self.publish_unless_withheld(&node_state, group, event.clone());
                     }
                     let group_state = node_state.groups.entry(group).or_default();
-                    (group_state.members, group_state.membership) = (members, membership);
+                    (group_state.member_events, group_state.membership) =
+                        (member_events, membership);
                     node_state.begin_replay(group);
                 }
                 GroupEvent::MembershipChanged {
@@ -305,21 +331,21 @@ impl EventSink for EventHub {
                     changed,
                 } => {
                     // A membership that records this node's incarnation proves the replica's admission.
-                    if self.is_recorded_in(&membership) {
+                    if self.is_incarnation_recorded_in(&membership) {
                         self.on_admitted(&mut node_state, group, now);
                     }
                     for node in changed {
                         let event = timestamped(now, membership_changed(group, node));
-                        self.publish_state(&node_state, group, event);
+                        self.publish_unless_withheld(&node_state, group, event);
                     }
                     // The stored events, which new watchers get, are rebuilt to list the current members.
                     let group_state = node_state.groups.entry(group).or_default();
-                    let members = &mut group_state.members;
-                    members.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
+                    let member_events = &mut group_state.member_events;
+                    member_events.retain(|e| matches!(e.event, Some(Kind::MemberReady(_))));
                     let nodes = membership.members.keys();
                     let nodes =
                         nodes.map(|&node| timestamped(now, membership_changed(group, node)));
-                    members.extend(nodes);
+                    member_events.extend(nodes);
                     group_state.membership = membership;
                 }
                 GroupEvent::LeaderUpdated {
@@ -329,7 +355,7 @@ impl EventSink for EventHub {
                 } => {
                     let group_state = node_state.groups.entry(group).or_default();
                     // An event that repeats the last term and leader is dropped.
-                    if matches!(&group_state.leader, Some(last) if (last.0, last.1) == (term, leader))
+                    if matches!(&group_state.last_leader_update, Some(last) if (last.term, last.leader) == (term, leader))
                     {
                         continue;
                     }
@@ -339,17 +365,21 @@ impl EventSink for EventHub {
                         leader: leader.map_or(0, |node| u64::from(node.get())),
                     };
                     let event = timestamped(now, Kind::LeaderUpdated(updated));
-                    group_state.record_leader(term, leader, now);
-                    group_state.leader = Some((term, leader, event.clone()));
-                    node_state.record_leader(group, leader);
-                    self.publish_state(&node_state, group, event);
+                    group_state.add_to_leader_history(term, leader, now);
+                    group_state.last_leader_update = Some(LeaderUpdate {
+                        term,
+                        leader,
+                        event: event.clone(),
+                    });
+                    node_state.update_leaderless(group, leader);
+                    self.publish_unless_withheld(&node_state, group, event);
                     // Winning an election also proves the replica's admission.
                     if leader == Some(self.node) {
                         self.on_admitted(&mut node_state, group, now);
                     }
                 }
                 GroupEvent::Left { group } => {
-                    node_state.end_service(group);
+                    node_state.forget_replay_and_admission(group);
                     node_state.withdrawn.remove(&group);
                     node_state.leaderless.remove(&group);
                     let group_state = node_state.groups.remove(&group).unwrap_or_default();
@@ -366,12 +396,13 @@ impl EventSink for EventHub {
                     if let Some(withdrawal) = Withdrawal::of(&error) {
                         node_state.withdrawn.insert(group, withdrawal);
                     }
-                    let members = &mut node_state.groups.entry(group).or_default().members;
-                    members.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
-                    // The withheld events are published now. A withheld leader event would otherwise never be sent, because
-                    // a later event with the same term and leader is dropped as a duplicate.
-                    self.release(&mut node_state, group, now);
-                    node_state.end_service(group);
+                    let member_events =
+                        &mut node_state.groups.entry(group).or_default().member_events;
+                    member_events.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
+                    // The admission is forgotten below, so the withheld events must be published first. A withheld leader event
+                    // would otherwise never be sent, because a later event with the same term and leader is dropped as a duplicate.
+                    self.publish_withheld(&mut node_state, group, now);
+                    node_state.forget_replay_and_admission(group);
                 }
                 GroupEvent::Snapshot {
                     group,
@@ -409,7 +440,10 @@ impl ConnectionSink for EventHub {
                 let established = ConnectionEstablishedEvent { info };
                 let event = timestamped(now, Kind::ConnectionEstablished(established));
                 let open_connections = node_state.connections.entry((node, kind)).or_default();
-                open_connections.push((address.clone(), event.clone()));
+                open_connections.push(OpenConnection {
+                    address: address.clone(),
+                    event: event.clone(),
+                });
                 if kind == ConnectionKind::Messages {
                     node_state.newly_connected.insert(node, address.clone());
                     self.peer_connected.notify_one();

@@ -5,8 +5,24 @@
 //! The admission checks are the rate limits, concurrency limits and memory budgets that protect the node. Each group's requests
 //! wait in several queues (*lanes*), one for each kind of work, so that one kind does not delay another.
 //!
-//! The methods whose names begin with `ask` query the local state machine. A *read barrier* waits until the local replica has
-//! applied the group's log up to its read index. A parameter `from` has the credentials of the request's sender.
+//! A *read barrier* waits until the local replica has applied the group's log up to its read index. A parameter `from` has the
+//! credentials of the request's sender.
+//!
+//! The methods whose names begin with `ask` run a query on the local state machine, on a thread that may block:
+//!
+//! | Method | Use |
+//! |---|---|
+//! | `ask`, `ask_on` | A plain query, in the background lane or in a given lane |
+//! | `ask_about`, `ask_about_on` | The same for a query that needs the sender's credentials |
+//! | `ask_in` | A query whose caller has its own thread permit. All others end here. |
+//!
+//! Three methods check a sender's permission outside the log:
+//!
+//! | Method | Use |
+//! |---|---|
+//! | `check_by_applied_rules` | Uses the locally applied access rules, however stale they are |
+//! | `check` | First waits until the replica has caught up |
+//! | `admit` | First resolves the request's group, and then calls `check` |
 
 pub(crate) mod call;
 mod counting;
@@ -58,7 +74,7 @@ const SMALL_REQUEST_BYTES: usize = 1 << 10;
 pub struct Gate<B> {
     backend: Arc<B>,
     /// The group name that the client has used, if any. It is set only in the clone of the gate that serves that client's call.
-    chosen: Option<Arc<str>>,
+    requested_name: Option<Arc<str>>,
     /// The node's rate limits, concurrency limits and memory budgets.
     pub(crate) admission: Arc<Admission>,
     /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
@@ -74,7 +90,7 @@ impl<B> Clone for Gate<B> {
     fn clone(&self) -> Self {
         Self {
             backend: Arc::clone(&self.backend),
-            chosen: self.chosen.clone(),
+            requested_name: self.requested_name.clone(),
             admission: Arc::clone(&self.admission),
             wait_queue_permits: Arc::clone(&self.wait_queue_permits),
             outages: Arc::clone(&self.outages),
@@ -105,7 +121,7 @@ impl<B: Backend> Gate<B> {
     ) -> Self {
         Self {
             backend,
-            chosen: None,
+            requested_name: None,
             admission: Admission::new(limits, settings),
             wait_queue_permits: Arc::new(ConcurrencyLimit::new(1)),
             outages: Arc::default(),
@@ -256,24 +272,20 @@ impl<B: Backend> Gate<B> {
         };
         self.check_space(group, &request)?;
         let caller = self.caller(group, from).await?;
-        let _pin = self.load(group).await;
+        let _pin = self.load_and_pin(group).await;
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
         // The "reach" is the part of a request whose cost depends on the group's state, such as a key range. That cost is estimated
-        // and charged to the rate limit. An expensive request also waits for a permit, which limits how many such requests run.
+        // and charged to the rate limit. An expensive request also waits for a second permit, which limits how many such requests run.
         let expensive_permit = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
-                Box::pin(self.check_rights(group, from, &request)).await?;
+                Box::pin(self.check_permission_before_charge(group, from, &request)).await?;
                 // The estimate needs a quorum, so an `Unavailable` error counts as a failed proposal in the metrics.
                 let pending = PendingWrite::begin(self, group);
                 let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
-                pending.end(
-                    charged
-                        .as_ref()
-                        .err()
-                        .filter(|status| status.code() == Code::Unavailable),
-                );
+                let error = charged.as_ref().err();
+                pending.end(error.filter(|status| status.code() == Code::Unavailable));
                 charged?
             }
             None => None,
@@ -292,9 +304,14 @@ impl<B: Backend> Gate<B> {
         permit.stamp(&[Stage::Admission]);
         let propose = async |command| {
             let pending = PendingWrite::begin(self, group);
-            // `addressed` adds the group name that the client has used, so that the group can refuse it after a rename.
+            // The command carries the name that the client has used, so that the group can refuse the command after a rename.
             let outcome = self
-                .propose_command(group, self.addressed(command), &permit, &expensive_permit)
+                .propose_command(
+                    group,
+                    self.add_requested_name(command),
+                    &permit,
+                    &expensive_permit,
+                )
                 .await;
             pending.end(outcome.as_ref().err());
             outcome
@@ -304,14 +321,14 @@ impl<B: Backend> Gate<B> {
             outcome.result
             && !matches!(from, Credentials::None)
         {
-            // The command identified its sender by stale access rules, and has had no effect. This node has now applied the new
-            // rules, so it identifies the sender again and repeats the proposal.
+            // The group's access rules changed after `caller` was looked up, so the command was refused and has had no effect.
+            // This node has now applied the new rules. It therefore identifies the sender again, and repeats the proposal.
             let caller = self.caller(group, from).await?;
             let command = by_caller(command, caller).map_err(refused)?;
             outcome = propose(command).await?;
         }
         // This check fails if the group had lost the name that the client used by the time the command was applied.
-        self.check_outcome(group, &outcome)?;
+        self.check_name_after_apply(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
         // `take` extracts the response of the expected type `A`.
         let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;
@@ -334,7 +351,7 @@ impl<B: Backend> Gate<B> {
         }
         let look_up_caller = || {
             let from = from.clone();
-            self.identify(group, move |machine| machine.caller(group, &from))
+            self.look_up_sender(group, move |machine| machine.caller(group, &from))
         };
         self.retry_if_unknown_token(group, look_up_caller).await
     }
@@ -342,7 +359,7 @@ impl<B: Backend> Gate<B> {
     /// Looks up the identity or the permissions of a write's sender. The write is already charged to the rate limit.
     /// Such lookups have their own threads. A lease renewal could otherwise wait behind a long read, such as an export, and come
     /// too late.
-    async fn identify<T: Send + 'static>(
+    async fn look_up_sender<T: Send + 'static>(
         &self,
         group: GroupId,
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
@@ -353,13 +370,13 @@ impl<B: Backend> Gate<B> {
 
     /// Loads a group, and returns whether etcd's CORRUPT alarm is raised for this member of it.
     pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
-        drop(self.load(group).await);
+        drop(self.load_and_pin(group).await);
         self.backend.machine().is_corrupt(group)
     }
 
     /// Loads a local group's key index into memory, where it stays until the returned pin is dropped.
     /// A proposal needs the pin, because an entry that is applied to an unloaded group returns no outcome.
-    async fn load(&self, group: GroupId) -> IndexPin {
+    async fn load_and_pin(&self, group: GroupId) -> IndexPin {
         let pin = self.backend.machine().pin(group);
         if pin.is_loaded() || self.backend.check_local(group).is_err() {
             return pin;
@@ -440,12 +457,12 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         need: Need,
     ) -> Result<(), Status> {
-        self.await_rules(group, &need).await?;
-        self.check_applied(group, from, need).await
+        self.await_current_rules(group, &need).await?;
+        self.check_by_applied_rules(group, from, need).await
     }
 
     /// Checks the sender's permission by the locally applied rules, however stale they are.
-    async fn check_applied(
+    async fn check_by_applied_rules(
         &self,
         group: GroupId,
         from: &Credentials,
@@ -503,7 +520,8 @@ impl<B: Backend> Gate<B> {
     /// Waits for a read barrier, and returns the log index that the state must include to serve the read.
     ///
     /// A linearizable read waits for all entries that were committed before the call.
-    /// A serializable read usually waits only until the replica has caught up once since its start.
+    /// A serializable read waits only until the replica has caught up once since its start. It falls back to the linearizable wait
+    /// if the replica's state was replaced meanwhile, or if the group's name is in doubt (`may_read_locally`).
     pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
         self.backend.catch_up(group).await?;
         if is_serializable {
@@ -513,7 +531,7 @@ impl<B: Backend> Gate<B> {
             }
         }
         // After the barrier, this also checks that the group has not been renamed or deleted.
-        self.fenced_barrier(group).await
+        self.linearizable_barrier(group).await
     }
 
     /// Runs a query on the state machine, on a thread that may block. The query may wait for the disk, or take long.
@@ -534,8 +552,8 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let thread_permit = self.admission.store_reads.take((group, lane)).await;
-        // Only these two lanes wait for the rate limit here. A request in any other lane has already waited for it, and must not wait
-        // again, because its own permit may still block that lane's queue.
+        // Only these two lanes wait for the rate limit here. A request in any other lane has already waited for it in `ticket`.
+        // It must not wait again, because the permit that it got there may still block that lane's queue.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
@@ -571,8 +589,8 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
-        // This future holds the only lasting reference to `next_reservation`, so the reading thread can see when the client has
-        // left.
+        // `next_reservation` passes the memory that was reserved for a retry to the reading thread. That thread has only a weak
+        // reference to it. If the client leaves, this future is dropped, and the thread sees that no strong reference remains.
         let (next_reservation, responses) = (Arc::new(Mutex::new(None)), self.answers());
         let deadline = tokio::time::Instant::now() + self.admission.limits.timeout;
         loop {
@@ -589,17 +607,22 @@ impl<B: Backend> Gate<B> {
                 match read(machine, from, &mut |bytes| {
                     weak_reservation.strong_count() > 0 && partial.add(bytes)
                 }) {
-                    // The callback has stopped the read. The inner `Err` holds the number of bytes to wait for before the next
-                    // attempt, or the refusal if the response can never fit.
-                    Err(KvError::Interrupted) => {
-                        Ok(Err(partial.wanted().ok_or_else(|| partial.refusal())))
-                    }
-                    response => Ok(Ok((response?, partial.end()))),
+                    // The callback has stopped the read.
+                    Err(KvError::Interrupted) => Ok(match partial.wanted() {
+                        Some(bytes) => ReadAttempt::NeedsMemory(bytes),
+                        None => ReadAttempt::TooLarge(partial.refusal()),
+                    }),
+                    response => Ok(ReadAttempt::Done(response?, partial.end())),
                 }
             });
             let wanted_bytes = match attempt.await? {
-                Ok(response) => return self.check_still_current(group).map(|()| response),
-                Err(wanted_bytes) => wanted_bytes?,
+                ReadAttempt::Done(response, reservation) => {
+                    return self
+                        .check_still_current(group)
+                        .map(|()| (response, reservation));
+                }
+                ReadAttempt::NeedsMemory(bytes) => bytes,
+                ReadAttempt::TooLarge(refusal) => return Err(refusal),
             };
             let reservation =
                 tokio::time::timeout_at(deadline, responses.wait_for(group, wanted_bytes));
@@ -668,6 +691,16 @@ impl<B: Backend> Gate<B> {
     }
 }
 
+/// The outcome of one attempt to read within the response budget.
+enum ReadAttempt<T> {
+    /// The response, with its memory reservation unless it is small.
+    Done(T, Option<ResponseReservation>),
+    /// The read was stopped. The next attempt must first reserve this many bytes.
+    NeedsMemory(usize),
+    /// The response can never fit. The status is the error for the client.
+    TooLarge(Status),
+}
+
 /// The metadata key that [`needs_leader`] reads.
 pub(crate) const NEEDS_LEADER: &str = "hasleader";
 
@@ -679,7 +712,7 @@ pub fn needs_leader(metadata: &MetadataMap) -> bool {
 
 /// Returns a request's kind, and its approximate size in bytes.
 fn classify(request: &command::Request) -> (Kind, usize) {
-    let call = match request {
+    let method = match request {
         command::Request::Txn(txn) => return (Kind::Write("Txn"), txn_bytes(txn)),
         command::Request::LeaseRenew(_) => return (Kind::Renewal, 0),
         command::Request::Put(_) => "Put",
@@ -692,7 +725,7 @@ fn classify(request: &command::Request) -> (Kind, usize) {
             "Maintenance"
         }
     };
-    (Kind::Write(call), request.encoded_len())
+    (Kind::Write(method), request.encoded_len())
 }
 
 /// Returns the approximate size of a transaction in memory. Each comparison and operation is far larger there than on the wire.
@@ -764,7 +797,7 @@ fn is_refused_if_corrupt(request: &command::Request) -> bool {
     }
 }
 
-/// Returns the error for an outcome that does not match its request.
+/// Returns the error for a response that does not have the type that its request expects.
 ///
 /// - `Skipped`: this node has installed a snapshot instead of applying the entry, so the outcome is unknown.
 /// - `Unanswered`: the request has taken effect, but its response is too large.

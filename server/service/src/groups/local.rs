@@ -48,7 +48,7 @@ use crate::error::BackendError;
 const TIMEOUT_ELECTIONS: u32 = 5;
 
 /// The index that a replica must have applied for any read.
-/// It is not 0, because a group that was just removed from this node would then be read as an empty store.
+/// A group that was just removed from this node has the applied index 0. If 0 sufficed, a read would see that group as an empty store.
 const FIRST_ENTRY: Index = Index(1);
 
 /// The [`Backend`] that serves the groups of a [`Host`].
@@ -141,8 +141,7 @@ impl HostBackend {
             ..self.monitor.settings
         });
         self.ports.offset = settings.group_port_offset;
-        // Completes the entry that this node advertises to its peers.
-        self.address_book.describe(settings);
+        self.address_book.complete_own_entry(settings);
         self
     }
 
@@ -163,11 +162,11 @@ impl HostBackend {
 
     /// Whether a group without a local replica exists on other nodes. The directory's record decides, if there is one.
     fn is_elsewhere(&self, group: GroupId) -> bool {
-        let recorded = self
+        let is_live_in_directory = self
             .catalog()
             .group(group.0)
             .map(multiraft_server_cluster::is_live);
-        recorded.unwrap_or_else(|| self.events.is_elsewhere(group))
+        is_live_in_directory.unwrap_or_else(|| self.events.is_elsewhere(group))
     }
 
     /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
@@ -188,7 +187,8 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
-        // A node that is short of disk space rejects ("declines") the entries of some groups.
+        // A node with a full disk keeps a reserve for the groups whose quorum needs it. It rejects ("declines") the entries of other
+        // groups.
         if self.host.machine().lacks_room_for(group) || self.verdicts().declined.contains(&group) {
             return Err(BackendError::DiskFull);
         }
@@ -254,7 +254,7 @@ impl Backend for HostBackend {
     /// replica is still replaying its log.
     async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
         while let Some(replay) = self.events.replay(group) {
-            Box::pin(self.end_replay(group, replay)).await?;
+            Box::pin(self.complete_replay(group, replay)).await?;
         }
         Ok(())
     }
@@ -314,16 +314,15 @@ impl Backend for HostBackend {
         }
     }
 
-    /// Returns the cluster id for a group's response headers. A group that was created with a command format (the version of its
-    /// entries' encoding) below 2 uses the cluster's id. A newer group derives its own id, which never changes and needs no
-    /// storage.
+    /// Returns the cluster id for a group's response headers. It depends on the command format (the version of the encoding of log
+    /// entries) with which the group was created. A group with a format below 2 uses the id of the whole cluster. A newer group
+    /// derives its own id, which never changes and needs no storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.node_info.cluster_id;
-        if self
+        let initial_format = self
             .events
-            .format(group, |members| members.formats.founded_in())
-            < Some(2)
-        {
+            .format(group, |membership| membership.formats.founded_in());
+        if initial_format.is_none_or(|format| format < 2) {
             return cluster;
         }
         // The multiplier is odd, so no two groups of a cluster have the same id.
@@ -353,8 +352,10 @@ impl Backend for HostBackend {
 
     /// Whether each quorum of the group includes a voter whose disk is full.
     fn quorum_lacks_room(&self, group: GroupId) -> bool {
-        let replica = || Some((self.events.configuration(group)?, self.events.leader(group)));
-        self.verdicts().needs_full_voter(group, replica)
+        let configuration_and_leader =
+            || Some((self.events.configuration(group)?, self.events.leader(group)));
+        self.verdicts()
+            .needs_full_voter(group, configuration_and_leader)
     }
 
     /// Returns a group's storage quota. A quota in the directory's record takes precedence over the node's settings.
@@ -390,7 +391,8 @@ impl Backend for HostBackend {
         self.events.led()
     }
 
-    /// Counts the voters, and the reachable members with data, for a comparison of the replicas' states.
+    /// Counts the voters and the reachable members, for a comparison of the replicas' states. A witness has no state, and counts as
+    /// neither.
     fn attendance(&self, group: GroupId) -> Option<Attendance> {
         let membership = self.events.membership(group)?;
         let connected_peers = self.events.connected();
@@ -400,7 +402,7 @@ impl Backend for HostBackend {
             match member.role {
                 MemberRole::Voter => voters += 1,
                 MemberRole::Learner => {}
-                MemberRole::Witness => continue, // without data
+                MemberRole::Witness => continue,
             }
             connected += u32::from(is_reachable);
         }

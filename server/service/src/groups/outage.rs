@@ -38,18 +38,20 @@ pub(crate) fn eviction() -> BackendError {
 /// One check serves all streams of a group, so the streams sleep while the group is healthy.
 /// A Kubernetes cluster alone has about sixty watches, and a node can serve thousands of such clusters.
 #[derive(Debug, Default)]
-pub struct OutageMonitor(Mutex<MonitorState>);
+pub struct OutageMonitor {
+    state: Mutex<MonitorState>,
+}
 
 #[derive(Debug, Default)]
 struct MonitorState {
-    groups: BTreeMap<GroupId, Alarm>,
+    groups: BTreeMap<GroupId, GroupSignal>,
     /// Whether the checking task runs.
     is_running: bool,
 }
 
-/// The signal that wakes the waiting streams of one group.
+/// The signal that wakes the waiting streams of one group. The streams own it, so it ends when the last of them does.
 #[derive(Debug, Default)]
-struct Alarm {
+struct GroupSignal {
     signal: Weak<Notify>,
     /// Whether the next check wakes the streams even if the group is in service.
     must_notify: bool,
@@ -57,7 +59,7 @@ struct Alarm {
     name: Option<String>,
 }
 
-impl Alarm {
+impl GroupSignal {
     /// Records the group's name. After a change, the next check wakes the streams.
     fn record_name(&mut self, name: Option<String>) {
         self.must_notify |= self.name != name;
@@ -69,11 +71,11 @@ impl OutageMonitor {
     /// Returns a signal that fires in each [`OUTAGE_CHECK_PERIOD`] while the group is out of service.
     /// It also fires once when the group returns to service, and once when the group's name changes.
     pub fn alarm<B: Backend>(this: &Arc<Self>, group: GroupId, backend: &Arc<B>) -> Arc<Notify> {
-        let mut state = this.0.lock();
-        let alarm = state.groups.entry(group).or_default();
-        alarm.record_name(backend.machine().name(group));
-        let signal = alarm.signal.upgrade().unwrap_or_default();
-        alarm.signal = Arc::downgrade(&signal);
+        let mut state = this.state.lock();
+        let entry = state.groups.entry(group).or_default();
+        entry.record_name(backend.machine().name(group));
+        let signal = entry.signal.upgrade().unwrap_or_default();
+        entry.signal = Arc::downgrade(&signal);
         if !std::mem::replace(&mut state.is_running, true) {
             tokio::spawn(Self::watch(Arc::clone(this), Arc::downgrade(backend)));
         }
@@ -91,20 +93,20 @@ impl OutageMonitor {
             if !backend.is_evicting() && check_number < NODE_CHECKS_PER_PERIOD {
                 continue;
             }
-            let mut state = this.0.lock();
-            state.groups.retain(|&group, alarm| {
-                let Some(signal) = alarm.signal.upgrade() else {
+            let mut state = this.state.lock();
+            state.groups.retain(|&group, entry| {
+                let Some(signal) = entry.signal.upgrade() else {
                     return false;
                 };
                 // `check_news` fails while the replica does not receive the group's new writes.
                 let is_out_of_service =
                     backend.check_news(group).is_err() || !backend.has_leader(group);
-                alarm.record_name(backend.machine().name(group));
-                // `must_notify` stays set after an outage, so that the streams are woken once more when the group is back.
-                if std::mem::replace(&mut alarm.must_notify, is_out_of_service) || is_out_of_service
-                {
+                entry.record_name(backend.machine().name(group));
+                if entry.must_notify || is_out_of_service {
                     signal.notify_waiters();
                 }
+                // An outage also makes the next check notify, so that the streams are woken once more when the group is back.
+                entry.must_notify = is_out_of_service;
                 true
             });
             if state.groups.is_empty() {
@@ -117,7 +119,9 @@ impl OutageMonitor {
 
 /// Measures how long a group has been out of service, for one stream.
 #[derive(Debug, Default)]
-pub struct Outage(OutageTimer);
+pub struct Outage {
+    timer: OutageTimer,
+}
 
 impl Outage {
     /// Records the result of a check. Returns its error if the stream must end: when the outage has lasted too long, the group
@@ -129,7 +133,8 @@ impl Outage {
                 return Err(BackendError::Elsewhere(group));
             }
             Err(error) if error == eviction() => return Err(error),
-            Err(error) if self.0.on_outage(now()) => return Err(error),
+            // `on_outage` returns true once the outage has lasted too long.
+            Err(error) if self.timer.on_outage(now()) => return Err(error),
             // The outage is still short, so the stream keeps waiting.
             Err(_) => {}
         }

@@ -5,7 +5,7 @@
 //!
 //! A *tenant* is the set of clients of one group. It keeps its id and its certificates when a restore replaces that group.
 //!
-//! A *quorum recovery* restarts a group that has lost its quorum, with fewer members.
+//! A *quorum recovery* restarts a group that has lost its quorum, with fewer members. The replicas that it leaves out are *outcasts*.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -35,8 +35,8 @@ pub const FILE: &str = "cluster";
 /// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
 /// How long this copy counts as in conflict after a peer has sent records that contradict it. A rollback of disks can cause that.
-/// A node that knows no leader of the directory queries its peers far more often, so it detects a lasting conflict again before
-/// this time ends.
+/// A lasting conflict does not expire: a node that knows no leader of the directory queries its peers at far shorter intervals, and
+/// each contradiction restarts this time.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the monotonic time since the first call. Contacts with the directory's leader and other waits are measured by it.
@@ -54,8 +54,7 @@ pub struct LocalRecords {
     contact: Mutex<Option<Contact>>,
     /// When a peer last sent records that contradict this copy.
     contradicted_at: Mutex<Option<Instant>>,
-    /// The engine's list of *outcasts*: local replicas that a quorum recovery has excluded from their groups.
-    /// The engine may learn of a recovery before the records do.
+    /// The engine's handle that lists the local outcasts. The engine may learn of a recovery before the records do.
     supervision: OnceLock<Arc<Supervision>>,
     /// Signals each change of the records.
     changes: watch::Sender<()>,
@@ -151,7 +150,8 @@ impl LocalRecords {
     /// Applies records to the copy. Returns whether the copy has changed.
     pub(crate) fn apply(&self, records: Records) -> bool {
         let mut catalog = self.catalog.write();
-        // Certificates lose their access when their group is deleted, or when its oldest accepted generation rises.
+        // A tenant's certificates lose their access when its group is deleted, or when the oldest accepted generation of its
+        // credentials rises.
         let access_state = |group: &GroupRecord| {
             let policy = group.policy.unwrap_or_default();
             (is_live(group), policy.oldest_credential_generation)
@@ -194,7 +194,8 @@ impl LocalRecords {
     /// Makes the engine stop an outcast replica instead of deleting it. The directory then decides when it is deleted.
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
         self.supervision.get_or_init(|| Arc::clone(supervision));
-        // The engine also learns which group ids are those of directories.
+        // This call tells the engine that a control plane manages its outcasts. The ids from `FIRST_DIRECTORY` upwards are those of
+        // directories.
         supervision.set_first_control_group(FIRST_DIRECTORY);
     }
 
@@ -211,12 +212,14 @@ impl LocalRecords {
 
     /// Keeps the file up to date, until the future is dropped. An older copy is valid too, so no change waits for a write.
     pub(crate) async fn keep_saved(self: Arc<Self>) {
-        let (mut changes, mut is_saved) = (self.changes(), !self.is_enrolled());
+        let mut changes = self.changes();
+        // An enrolled node writes the file once at the start. Later writes follow a change, or a failed write.
+        let mut is_saved = !self.is_enrolled();
         while !is_saved || changes.changed().await.is_ok() {
             let started_at = Instant::now();
             let saved = Arc::clone(&self).save(None).await;
             // Only the first of several consecutive failures is logged.
-            if let (Err(error), true) = (&saved, is_saved) {
+            if is_saved && let Err(error) = &saved {
                 tracing::warn!(%error, "the copy of the directory's records is not saved");
             }
             is_saved = saved.is_ok();
@@ -228,8 +231,11 @@ impl LocalRecords {
     pub(crate) fn successor(&self, group: GroupId) -> Option<GroupId> {
         let catalog = self.read();
         let former = catalog.group(group.0).filter(|group| !is_live(group))?;
-        let (directory, tenant) = tenant_of(former, catalog.cluster()?.directory_id);
-        Some(GroupId(catalog.of_tenant_from(directory, tenant)?.group_id))
+        // A tenant is identified by its id together with the id of a directory.
+        let (directory_id, tenant) = tenant_of(former, catalog.cluster()?.directory_id);
+        Some(GroupId(
+            catalog.of_tenant_from(directory_id, tenant)?.group_id,
+        ))
     }
 
     /// Returns a predicate that tells whether a group was imported from a snapshot for a tenant, and does not serve it yet.
@@ -300,12 +306,8 @@ impl LocalRecords {
                 "the client's certificate is for tenant {tenant}, which does not exist or was deleted"
             )));
         };
-        if claim.generation
-            < record
-                .policy
-                .unwrap_or_default()
-                .oldest_credential_generation
-        {
+        let policy = record.policy.unwrap_or_default();
+        if claim.generation < policy.oldest_credential_generation {
             return refuse("is revoked: `multiraft group credentials` issues a new one".to_owned());
         }
         Ok(GroupId(record.group_id))
@@ -315,12 +317,14 @@ impl LocalRecords {
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
-            // A failed lookup counts as a revocation only if the tenant is in this copy, or comes from another cluster's directory.
+            // A tenant that is merely missing from this copy is not revoked. A failed lookup therefore counts only if this copy has
+            // the tenant's record, or if the tenant comes from another cluster's directory.
             let is_of_other_directory = self
                 .cluster()
                 .is_some_and(|own| own.directory_id != claim.directory_id);
-            let is_known = is_of_other_directory || self.read().group(claim.tenant).is_some();
-            if is_known && self.group_of_tenant(claim).is_err() {
+            let is_lookup_conclusive =
+                is_of_other_directory || self.read().group(claim.tenant).is_some();
+            if is_lookup_conclusive && self.group_of_tenant(claim).is_err() {
                 return;
             }
         }

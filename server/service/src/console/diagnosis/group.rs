@@ -62,7 +62,7 @@ pub fn of_group(
         replicas
             .iter()
             .filter_map(|replica| group.damage_problem(replica))
-            .chain(group.quota()),
+            .chain(group.quota_problem()),
     );
     problems.sort_by_key(|problem| Reverse(problem.health));
     // A warning that this node may be cut off by a network partition comes first.
@@ -147,7 +147,7 @@ impl Group<'_> {
     }
 
     /// Returns the status that `node` has reported for its replica.
-    fn status(&self, node: u32) -> Option<&GroupStatus> {
+    fn replica_status(&self, node: u32) -> Option<&GroupStatus> {
         self.replicas
             .iter()
             .find(|replica| replica.node_id == node)?
@@ -170,7 +170,7 @@ impl Group<'_> {
         if node.condition() == NodeCondition::Failed {
             return Some((format!("node {id} has failed"), start(id, self.nodes)));
         }
-        if let Some(withdrawal) = self.status(id).and_then(withdrawal) {
+        if let Some(withdrawal) = self.replica_status(id).and_then(withdrawal) {
             let cause = match withdrawal {
                 Withdrawal::Conflict => format!("node {id} has met another history of the group"),
                 Withdrawal::Kept => format!("node {id} waits for the export of its replica"),
@@ -184,7 +184,7 @@ impl Group<'_> {
             return Some((cause, remedy(withdrawal.remedy(), "")));
         }
         // The last case is a node that responds (its `silence` is empty), but reports no replica of the group.
-        (node.silence.is_empty() && self.status(id).is_none()).then(|| {
+        (node.silence.is_empty() && self.replica_status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
             if self.record().is_some_and(|record| !record.is_pinned) {
                 return (cause, self.show_plan_remedy());
@@ -207,7 +207,8 @@ impl Group<'_> {
     fn leader_problem(&self) -> Option<Problem> {
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
-            // This group is the directory itself. Its status (`survey`) has the leader id 0 if it has no leader.
+            // This group is the directory itself. `survey` is the cluster's state as its leader sees it, and has the leader
+            // id 0 if there is no leader.
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
         }
@@ -217,6 +218,7 @@ impl Group<'_> {
             .members
             .iter()
             .filter(|member| member.role() != Role::Observer);
+        // Each absent voter contributes one cause and one remedy.
         let (causes, mut remedies): (Vec<_>, Vec<_>) = voters
             .clone()
             .filter_map(|voter| self.absence(voter.node_id))
@@ -266,13 +268,14 @@ impl Group<'_> {
         Some(self.problem(Health::NoLeader, cause, remedies))
     }
 
-    /// Returns `first`, followed by a remedy that replaces or removes the member. `when` is the condition for using the second remedy.
-    fn remedies(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
-        let second = match self.record() {
+    /// Returns `first`, followed by a fallback that replaces or removes the member on `node`. `when` is the condition with which the
+    /// fallback's advice begins.
+    fn with_fallback_remedy(&self, first: Remedy, node: u32, when: &str) -> Vec<Remedy> {
+        let fallback = match self.record() {
             Some(record) => self.replacement_remedy(record, node, when),
             None => Some(self.removal_remedy(node, when)),
         };
-        std::iter::once(first).chain(second).collect()
+        std::iter::once(first).chain(fallback).collect()
     }
 
     /// Returns the remedy that removes a member from a group that has no record in a directory.
@@ -296,11 +299,11 @@ impl Group<'_> {
         {
             return None;
         }
-        if self.status(node).and_then(withdrawal).is_some() {
+        if self.replica_status(node).and_then(withdrawal).is_some() {
             return None; // `damage_problem` reports a withdrawn replica
         }
         if let Some((cause, restart_remedy)) = self.absence(node) {
-            let remedies = self.remedies(
+            let remedies = self.with_fallback_remedy(
                 restart_remedy,
                 node,
                 &format!("Only if node {node} is lost for good"),
@@ -311,7 +314,7 @@ impl Group<'_> {
                 remedies,
             ));
         }
-        let member_status = self.status(node)?;
+        let member_status = self.replica_status(node)?;
         let follower = self
             .newest_status
             .followers
@@ -323,6 +326,12 @@ impl Group<'_> {
                 .commit_index
                 .saturating_sub(member_status.applied_index),
         );
+        // `is_connected` tells whether any peer has a connection to the node. The only member of a group needs none.
+        let is_disconnected = self.newest_status.members.len() > 1
+            && self
+                .nodes
+                .iter()
+                .any(|known| known.node_id == node && !known.is_connected);
         let (health, cause, advice) = if follower
             .is_some_and(|follower| follower.state() == State::Snapshot)
         {
@@ -339,11 +348,7 @@ impl Group<'_> {
                 format!("Node {node} is {lag} entries behind."),
                 "It catches up by itself if its disk and its link allow. Look at both if the lag grows.",
             )
-        } else if member_status.leader_id == 0
-            || self.nodes.iter().any(|known| {
-                known.node_id == node && !known.is_connected && self.newest_status.members.len() > 1
-            })
-        {
+        } else if member_status.leader_id == 0 || is_disconnected {
             (
                 Health::Degraded,
                 format!("Node {node} runs, and does not hear the leader."),
@@ -355,7 +360,7 @@ impl Group<'_> {
         Some(self.problem(
             health,
             cause,
-            self.remedies(
+            self.with_fallback_remedy(
                 remedy(advice, ""),
                 node,
                 &format!("Only if node {node} never catches up"),
@@ -390,7 +395,7 @@ impl Group<'_> {
         Some(self.problem(
             Health::Damaged,
             cause,
-            self.remedies(
+            self.with_fallback_remedy(
                 remedy(advice, ""),
                 node,
                 &format!("If node {node} stays so"),
@@ -399,7 +404,8 @@ impl Group<'_> {
     }
 
     /// Returns the problem of a group that is near or at its quota.
-    fn quota(&self) -> Option<Problem> {
+    fn quota_problem(&self) -> Option<Problem> {
+        // A replica that has reached its quota is preferred to one that is only near it.
         let Replica { bytes, quota, .. } = self
             .replicas
             .iter()
@@ -439,11 +445,11 @@ impl Group<'_> {
         if !is_at_quota(*bytes, *quota) {
             return Some(self.problem(Health::Quota, cause, remedies));
         }
-        let full = at_quota(id, &self.newest_status.name);
+        let reached = at_quota(id, &self.newest_status.name);
         Some(Problem {
-            cause: format!("{cause} {}", full.cause),
+            cause: format!("{cause} {}", reached.cause),
             remedies,
-            ..full
+            ..reached
         })
     }
 }

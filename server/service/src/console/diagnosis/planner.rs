@@ -5,15 +5,16 @@
 //!
 //! A *survey* is the cluster's state as the directory's leader sees it, and `catalog` is this node's copy of the directory's records.
 //! A *retired* node has left the cluster for good. A node counts as *dead* once it has not reported for a configured time.
+//! To *heal* a group is to replace its replica on a failed node.
 
 use std::collections::BTreeMap;
 
 use multiraft_proto::cluster::r#move::Reason;
 use multiraft_proto::cluster::node_record::Wish;
-use multiraft_proto::cluster::node_state::Health as Observed;
+use multiraft_proto::cluster::node_state::Health as Liveness;
 use multiraft_proto::cluster::{Blocked, GroupRecord, NodeRecord, NodeState, SurveyResponse};
 use multiraft_proto::console::{Health, Node, Problem, Remedy};
-use multiraft_server_client::text::groups;
+use multiraft_server_client::text::groups as count_of_groups;
 use multiraft_server_cluster::internal::seats::is_same_machine;
 use multiraft_server_cluster::is_live;
 
@@ -42,7 +43,8 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
     }
     problems.extend(blocked(survey, nodes));
     let live = directory.catalog.groups().filter(|group| is_live(group));
-    // `former_voters` is the count before a command lowered it. It is reset to 0 when the operator restores or accepts the count.
+    // `voters` is the group's number of voters, and `former_voters` is that number before a command lowered it.
+    // `former_voters` is reset to 0 when the operator undoes or accepts the change.
     let with_fewer_voters = live.filter(|group| group.voters < group.former_voters);
     problems.extend(
         with_fewer_voters
@@ -69,12 +71,14 @@ pub(super) fn without_leader(directory: &Directory, nodes: &[Node]) -> Problem {
         .map_or(&[][..], |record| &record.nodes);
     let down: Vec<_> = voters
         .iter()
-        .filter(|voter| !is_up(**voter, nodes))
+        .copied()
+        .filter(|&voter| !is_up(voter, nodes))
         .collect();
     let startable = down
         .iter()
-        .filter(|voter| !directory.catalog.is_retired(***voter));
-    let mut remedies: Vec<_> = startable.map(|voter| start(**voter, nodes)).collect();
+        .copied()
+        .filter(|&voter| !directory.catalog.is_retired(voter));
+    let mut remedies: Vec<_> = startable.map(|voter| start(voter, nodes)).collect();
     let mut cause = "Tenants are served, but nothing is created, moved or healed.".to_owned();
     // With half of the voters or more down, no quorum is left to elect a leader.
     if 2 * down.len() >= voters.len().max(1) {
@@ -119,14 +123,15 @@ fn mass_failure(nodes: &[Node]) -> Problem {
     )
 }
 
-/// Returns one problem for each reason that blocks moves. Moves that replace a failed voter ("healing") are counted separately.
+/// Returns one problem for each obstacle that blocks replica moves. Moves that heal a group are counted separately.
 fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
-    let mut by_reason = BTreeMap::<_, Vec<&Blocked>>::new();
+    // The key is whether the move heals, and the text of its obstacle.
+    let mut by_obstacle = BTreeMap::<_, Vec<&Blocked>>::new();
     for group in &survey.blocked {
         let is_healing = group
             .r#move
             .is_some_and(|step| step.reason() == Reason::Heal);
-        by_reason
+        by_obstacle
             .entry((is_healing, &group.obstacle))
             .or_default()
             .push(group);
@@ -140,8 +145,8 @@ fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
         };
         let subject = match blocked_groups[..] {
             [only] => label(only.group_id, &only.name),
-            _ if is_list_truncated => format!("At least {}", groups(blocked_groups.len())),
-            _ => groups(blocked_groups.len()),
+            _ if is_list_truncated => format!("At least {}", count_of_groups(blocked_groups.len())),
+            _ => count_of_groups(blocked_groups.len()),
         };
         problem(
             health,
@@ -153,7 +158,7 @@ fn blocked(survey: &SurveyResponse, nodes: &[Node]) -> Vec<Problem> {
             )],
         )
     };
-    by_reason.into_iter().map(describe).collect()
+    by_obstacle.into_iter().map(describe).collect()
 }
 
 /// Returns the remedy for a node that is permanently lost.
@@ -172,8 +177,9 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
 /// of the old id have been replaced.
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
-    let mut later = directory.catalog.nodes().filter(|it| it.node_id > id);
-    let successor = later.find(|it| is_same_machine(former, it) && is_up(it.node_id, nodes))?;
+    let mut newer_nodes = directory.catalog.nodes().filter(|it| it.node_id > id);
+    let successor =
+        newer_nodes.find(|it| is_same_machine(former, it) && is_up(it.node_id, nodes))?;
     let title = format!(
         "Node {id} lost its disk, and heals as {}",
         successor.node_id
@@ -209,11 +215,11 @@ pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
             Health::Degraded,
             "It is in maintenance, and keeps its replicas until that ends.",
         ),
-        (.., Observed::Dead) => (
+        (.., Liveness::Dead) => (
             Health::NoLeader,
             "It counts as dead, so its replicas are due to be replaced.",
         ),
-        (.., Observed::Up | Observed::Silent | Observed::Unknown) => (
+        (.., Liveness::Up | Liveness::Silent | Liveness::Unknown) => (
             Health::NoLeader,
             "Its groups are missing a member. Its replicas are replaced once it counts as dead.",
         ),
@@ -222,7 +228,7 @@ pub(super) fn outlook(state: &NodeState) -> (Health, &'static str) {
 
 /// Returns the problem of a node that responds to the console, but whose reports do not reach the directory's leader.
 pub(super) fn unheard(id: u32, state: &NodeState) -> Option<Problem> {
-    matches!(state.health(), Observed::Silent | Observed::Dead).then(|| {
+    matches!(state.health(), Liveness::Silent | Liveness::Dead).then(|| {
         problem(
             Health::Degraded,
             format!("Node {id} does not report to the directory"),

@@ -7,6 +7,9 @@
 //! 2. the controller sees the event `member_ready`, and stops the next node;
 //! 3. the group has no quorum.
 //!
+//! A replica that is not admitted yet is in `NodeState::unadmitted`, in one of two states. It starts as `Withheld`. It becomes
+//! `Announced` if it waits too long for a leader: its events are then published, although it is still not admitted.
+//!
 //! A node's *incarnation* is the random id of its data directory. The membership records it, so a wiped disk can be recognised.
 
 use std::time::SystemTime;
@@ -26,8 +29,7 @@ impl NodeState {
     }
 
     pub(super) fn leader(&self, group: GroupId) -> Option<NodeId> {
-        let (_term, leader, _event) = self.groups.get(&group)?.leader.as_ref()?;
-        *leader
+        self.groups.get(&group)?.leader()
     }
 }
 
@@ -39,7 +41,7 @@ impl EventHub {
     }
 
     /// Whether the membership records this node's incarnation. Always true for a hub without an incarnation.
-    pub(super) fn is_recorded_in(&self, membership: &Membership) -> bool {
+    pub(super) fn is_incarnation_recorded_in(&self, membership: &Membership) -> bool {
         self.incarnation
             .is_none_or(|incarnation| membership.incarnations.get(&self.node) == Some(&incarnation))
     }
@@ -54,7 +56,7 @@ impl EventHub {
     ) {
         // `withdrawn` lists the replicas that have stopped serving but keep their data.
         node_state.withdrawn.remove(&group);
-        if !self.is_recorded_in(membership) && membership.members.len() > 1 {
+        if !self.is_incarnation_recorded_in(membership) && membership.members.len() > 1 {
             node_state.unadmitted.insert(group, Admission::Withheld);
         }
     }
@@ -62,7 +64,7 @@ impl EventHub {
     /// Handles a replica that the group has admitted. The proof is that the replica leads, has received a read index, or has
     /// applied the entry that records its incarnation.
     pub(super) fn on_admitted(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
-        self.release(node_state, group, now);
+        self.publish_withheld(node_state, group, now);
         node_state.unadmitted.remove(&group);
     }
 
@@ -75,7 +77,7 @@ impl EventHub {
         let mut node_state = self.node_state.lock();
         for &group in groups {
             if node_state.leader(group).is_none() {
-                self.release(&mut node_state, group, SystemTime::now());
+                self.publish_withheld(&mut node_state, group, SystemTime::now());
             }
         }
     }
@@ -95,21 +97,35 @@ impl EventHub {
             .count()
     }
 
-    /// Publishes an event about a replica's members or leader. A withheld event is published later, by [`Self::release`].
-    pub(super) fn publish_state(&self, node_state: &NodeState, group: GroupId, event: Event) {
+    /// Publishes an event about a replica's members or leader. A withheld replica's state is published later, by
+    /// [`Self::publish_withheld`].
+    pub(super) fn publish_unless_withheld(
+        &self,
+        node_state: &NodeState,
+        group: GroupId,
+        event: Event,
+    ) {
         if !node_state.withholds(group) {
             self.feed.publish(event);
         }
     }
 
     /// Publishes a replica's withheld events with the current time, and stops withholding its later events.
-    pub(super) fn release(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
+    pub(super) fn publish_withheld(
+        &self,
+        node_state: &mut NodeState,
+        group: GroupId,
+        now: SystemTime,
+    ) {
         if let Some(admission) = node_state.unadmitted.get_mut(&group)
             && std::mem::replace(admission, Admission::Announced) == Admission::Withheld
             && let Some(state) = node_state.groups.get_mut(&group)
         {
-            let leader_event = state.leader.iter_mut().map(|(_term, _leader, event)| event);
-            for event in state.members.iter_mut().chain(leader_event) {
+            let leader_event = state
+                .last_leader_update
+                .iter_mut()
+                .map(|update| &mut update.event);
+            for event in state.member_events.iter_mut().chain(leader_event) {
                 event.timestamp = Some(now.into());
                 self.feed.publish(event.clone());
             }

@@ -1,7 +1,5 @@
 //! Queries for the leaders and members of this node's groups. The [`EventHub`] answers them from the events that it has seen.
 //!
-//! The tuple `GroupState::leader` holds the newest term (`.0`) and that term's leader, if one is known (`.1`).
-//!
 //! A *witness* is a voter that stores no data. All other members are *data members*.
 
 use std::collections::BTreeMap;
@@ -19,7 +17,12 @@ impl EventHub {
     pub fn term(&self, group: GroupId) -> Option<Term> {
         let node_state = self.node_state.lock();
         let group = node_state.groups.get(&group)?;
-        Some(group.leader.as_ref().map_or(Term::ZERO, |leader| leader.0))
+        Some(
+            group
+                .last_leader_update
+                .as_ref()
+                .map_or(Term::ZERO, |update| update.term),
+        )
     }
 
     /// Whether this node has left a group that continues on other nodes, and has not joined it again.
@@ -28,7 +31,8 @@ impl EventHub {
         node_state.left.contains_key(&group) && !node_state.groups.contains_key(&group)
     }
 
-    /// Whether other members remained when this node last left the group. The result stays true after the node has joined again.
+    /// Whether this node has ever left the group, and other members remained the last time it did. Unlike with [`Self::is_elsewhere`],
+    /// the result stays true after the node has joined again.
     pub(crate) fn has_left(&self, group: GroupId) -> bool {
         self.node_state.lock().left.contains_key(&group)
     }
@@ -52,13 +56,14 @@ impl EventHub {
     pub(crate) fn replica(&self, group: GroupId) -> Option<(Arc<Membership>, Option<NodeId>)> {
         let node_state = self.node_state.lock();
         let group = node_state.groups.get(&group)?;
-        let leader = group.leader.as_ref().and_then(|leader| leader.1);
+        let leader = group.leader();
         Some((Arc::clone(&group.membership), leader))
     }
 
     /// Returns the Raft configuration of a group that has a local replica.
     pub(crate) fn configuration(&self, group: GroupId) -> Option<Configuration> {
-        Some(self.replica(group)?.0.configuration())
+        let (membership, _leader) = self.replica(group)?;
+        Some(membership.configuration())
     }
 
     /// Returns a group's leader, as known on this node.
@@ -72,7 +77,7 @@ impl EventHub {
             .lock()
             .groups
             .get(&group)
-            .map(|group| group.leaders.clone())
+            .map(|group| group.leader_history.clone())
             .unwrap_or_default()
     }
 
@@ -100,9 +105,8 @@ impl EventHub {
     /// Returns the groups that this node leads.
     pub fn led(&self) -> Vec<GroupId> {
         let node_state = self.node_state.lock();
-        let leader = |group: &GroupState| group.leader.as_ref()?.1;
         let groups = node_state.groups.iter();
-        let led = groups.filter(|(_, group)| leader(group) == Some(self.node));
+        let led = groups.filter(|(_, group)| group.leader() == Some(self.node));
         led.map(|(group, _)| *group).collect()
     }
 
@@ -137,7 +141,7 @@ impl EventHub {
     pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let local_replica = node_state.groups.get(&group);
-        let leader = local_replica.and_then(|group| group.leader.as_ref()?.1);
+        let leader = local_replica.and_then(GroupState::leader);
         let membership = local_replica
             .map(|group| &group.membership)
             .or(node_state.left.get(&group));
@@ -152,15 +156,13 @@ impl EventHub {
     pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
-        let without_state = groups.filter(|group| self.lacks_state(group));
+        let without_data = groups.filter(|group| self.lacks_data(group));
         // `replays` lists the replicas that have loaded a state, and have not yet caught up with their leader.
         let replaying = node_state
             .replays
             .keys()
             .filter_map(|group| node_state.groups.get(group));
-        let cannot_serve = without_state
-            .chain(replaying)
-            .map(|group| &group.membership);
+        let cannot_serve = without_data.chain(replaying).map(|group| &group.membership);
         self.other_nodes_with_data(node_state.left.values().chain(cannot_serve))
     }
 
@@ -168,11 +170,11 @@ impl EventHub {
     pub(crate) fn has_unready_replica(&self) -> bool {
         let node_state = self.node_state.lock();
         let mut groups = node_state.groups.values();
-        !node_state.replays.is_empty() || groups.any(|group| self.lacks_state(group))
+        !node_state.replays.is_empty() || groups.any(|group| self.lacks_data(group))
     }
 
     /// Whether the local replica has no usable state, or is a witness.
-    fn lacks_state(&self, group: &GroupState) -> bool {
+    fn lacks_data(&self, group: &GroupState) -> bool {
         let own = group.membership.members.get(&self.node);
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
     }
@@ -193,12 +195,12 @@ impl EventHub {
             .collect()
     }
 
-    /// Returns a group's data members if the local replica is a witness, and otherwise `None`.
+    /// Returns the members that a witness's clients should ask instead. Returns `None` unless the local replica is a witness.
     pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
         let node_state = self.node_state.lock();
         let group = node_state.groups.get(&group)?;
         let own = group.membership.members.get(&self.node)?;
-        let leader = group.leader.as_ref().and_then(|leader| leader.1);
+        let leader = group.leader();
         let members = || group.membership.data_members(leader);
         (own.role == MemberRole::Witness).then(members)
     }

@@ -6,7 +6,7 @@
 //! NoState ─ a replay begins ─▶ Replaying ─ the replica applies a read index ─▶ Current ─ its state is damaged ─▶ NoState
 //! ```
 //!
-//! The phases are the variants of `Standing`. To *apply a read index*, the replica requests the leader's commit index (`ReadIndex`),
+//! The phases are variants of `Standing`. To *apply a read index*, the replica requests the leader's commit index (`ReadIndex`),
 //! and applies its log up to that index.
 //!
 //! A replaying replica serves nothing. Without that rule:
@@ -28,11 +28,11 @@ use super::{EventHub, NodeState};
 
 /// The id of one replay. A read index counts only for the replay in which it was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Replay(u64);
+pub(crate) struct ReplayId(u64);
 
 impl NodeState {
     /// Updates the set of replicas without a leader.
-    pub(super) fn record_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
+    pub(super) fn update_leaderless(&mut self, group: GroupId, leader: Option<NodeId>) {
         if leader.is_some() {
             self.leaderless.remove(&group);
         } else {
@@ -41,12 +41,12 @@ impl NodeState {
     }
 
     pub(super) fn begin_replay(&mut self, group: GroupId) {
-        self.last_replay += 1;
-        self.replays.insert(group, Replay(self.last_replay));
+        self.last_replay_id += 1;
+        self.replays.insert(group, ReplayId(self.last_replay_id));
     }
 
     /// Returns the replays of the replicas that know a leader. Only those replicas can get a read index.
-    fn led_replays(&self) -> impl Iterator<Item = (GroupId, Replay)> {
+    fn replays_with_leader(&self) -> impl Iterator<Item = (GroupId, ReplayId)> {
         let replays = self.replays.iter().map(|(group, replay)| (*group, *replay));
         replays.filter(|(group, _)| self.leader(*group).is_some())
     }
@@ -55,7 +55,8 @@ impl NodeState {
 impl EventHub {
     /// Returns the phase of a group's local replica. The module documentation has a diagram of the phases.
     pub(crate) fn standing(&self, group: GroupId) -> Standing {
-        self.standing_and_leader(group).0
+        let (standing, _leader) = self.standing_and_leader(group);
+        standing
     }
 
     pub(crate) fn standing_and_leader(&self, group: GroupId) -> (Standing, Option<NodeId>) {
@@ -73,14 +74,11 @@ impl EventHub {
         } else {
             Standing::Current
         };
-        (
-            standing,
-            replica.leader.as_ref().and_then(|(_, leader, _)| *leader),
-        )
+        (standing, replica.leader())
     }
 
-    /// Returns the replay of a replica that is [`Standing::Replaying`].
-    pub(crate) fn replay(&self, group: GroupId) -> Option<Replay> {
+    /// Returns the id of the replay of a replica that is [`Standing::Replaying`].
+    pub(crate) fn replay(&self, group: GroupId) -> Option<ReplayId> {
         let replay = self.node_state.lock().replays.get(&group).copied();
         replay.filter(|_| self.standing(group) == Standing::Replaying)
     }
@@ -92,7 +90,10 @@ impl EventHub {
         // member yet. `has_admitted` and `knows_leader` are true if they hold for at least one replica.
         Unsettled {
             leaderless: node_state.leaderless.clone(),
-            led_replays: node_state.led_replays().map(|(group, _)| group).collect(),
+            led_replays: node_state
+                .replays_with_leader()
+                .map(|(group, _)| group)
+                .collect(),
             withdrawn: node_state.withdrawn.clone(),
             unadmitted: node_state.unadmitted.clone(),
             has_admitted: node_state.groups.len() > node_state.unadmitted.len(),
@@ -104,18 +105,19 @@ impl EventHub {
     }
 
     /// Returns the replays of the replicas that know a leader.
-    pub(crate) fn led_replays(&self) -> Vec<(GroupId, Replay)> {
-        self.node_state.lock().led_replays().collect()
+    pub(crate) fn replays_with_leader(&self) -> Vec<(GroupId, ReplayId)> {
+        self.node_state.lock().replays_with_leader().collect()
     }
 
-    /// Waits until [`Self::led_replays`] may have new elements.
+    /// Waits until [`Self::replays_with_leader`] may have new elements.
     pub(crate) async fn wait_for_new_replays(&self) {
         self.replay_may_have_leader.notified().await;
     }
 
-    /// Ends a replay, after the replica has applied a read index that was requested during it.
-    pub(crate) fn end_replay(&self, group: GroupId, replay: Replay) {
-        let is_witness = self.standing(group) == Standing::Witness; // a witness (a voter without data) requests no read index
+    /// Ends a replay, after the replica has applied a read index that was requested during it. A witness (a voter without data) gets
+    /// no read index, and its replay ends without one. The call has no effect if a newer replay has begun.
+    pub(crate) fn end_replay(&self, group: GroupId, replay: ReplayId) {
+        let is_witness = self.standing(group) == Standing::Witness;
         let mut node_state = self.node_state.lock();
         if node_state.replays.get(&group) == Some(&replay) {
             node_state.replays.remove(&group);

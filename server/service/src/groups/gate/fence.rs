@@ -4,8 +4,8 @@
 //! has a fence: an entry after which the group refuses its former name, or all clients. See [`multiraft_kv::fence`].
 //! The records belong to the *directory*, the cluster's metadata group. A node that is registered in it is *enrolled*.
 //!
-//! Each call gets its own copy of the [`Gate`], through which requests reach their groups. The copy stores the name that the client
-//! used in `chosen`, so that later reads and writes of the call can be checked against the fence.
+//! Each call gets its own copy of the [`Gate`], through which requests reach their groups. The copy's field `requested_name`
+//! stores the name that the client used, so that later reads and writes of the call can be checked against the fence.
 
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
@@ -27,22 +27,22 @@ impl<B: Backend> Gate<B> {
         let call = self.call(request)?;
         self.check_can_serve(call.group, request.metadata())?;
         let mut gate = self.clone();
-        gate.chosen.clone_from(&call.name);
+        gate.requested_name.clone_from(&call.name);
         Ok((gate, call.group, call.credentials.clone()))
     }
 
     /// Returns a gate whose reads and writes fail once the group has lost the name by which this request selects it.
     pub(crate) fn for_call<T>(&self, request: &Request<T>) -> Result<Self, Status> {
-        let chosen = self.call(request)?.name.clone();
+        let requested_name = self.call(request)?.name.clone();
         Ok(Self {
-            chosen,
+            requested_name,
             ..self.clone()
         })
     }
 
     /// Returns the name by which this call has selected its group.
-    pub(crate) fn chosen(&self) -> Option<&str> {
-        self.chosen.as_deref()
+    pub(crate) fn requested_name(&self) -> Option<&str> {
+        self.requested_name.as_deref()
     }
 
     pub(crate) fn has_fence(&self, group: GroupId) -> bool {
@@ -51,9 +51,10 @@ impl<B: Backend> Gate<B> {
             .with_fence(group, |fence, _| fence.is_some())
     }
 
-    /// Checks this call against the group's name and fence in the locally applied state.
-    pub(crate) fn check_fence(&self, group: GroupId) -> Result<(), Status> {
-        let admits = |fence, name: &str| fence::admits(fence, name, self.chosen());
+    /// Fails if the group's fence rejects all clients, or if the group does not have the requested name. The name is checked even if
+    /// the group has no fence. The locally applied state decides.
+    pub(crate) fn check_name_and_fence(&self, group: GroupId) -> Result<(), Status> {
+        let admits = |fence, name: &str| fence::admits(fence, name, self.requested_name());
         let is_admitted = self.backend.machine().with_fence(group, admits);
         is_admitted.then_some(()).ok_or_else(|| fence_error(group))
     }
@@ -62,29 +63,30 @@ impl<B: Backend> Gate<B> {
     /// directory's leader cannot trust a name, because the name may belong to another group by now.
     pub(super) fn may_read_locally(&self, group: GroupId) -> bool {
         let records = self.backend.records();
-        let is_name_current =
-            self.chosen.is_none() || !records.is_enrolled() || records.current_leader().is_some();
-        is_name_current && self.check_fence(group).is_ok()
+        let is_name_current = self.requested_name.is_none()
+            || !records.is_enrolled()
+            || records.current_leader().is_some();
+        is_name_current && self.check_name_and_fence(group).is_ok()
     }
 
     /// Waits until the replica has applied the group's read index, and then checks this call against the fence. Returns that index.
-    pub(super) async fn fenced_barrier(&self, group: GroupId) -> Result<Index, Status> {
+    pub(super) async fn linearizable_barrier(&self, group: GroupId) -> Result<Index, Status> {
         let pending = PendingRead::begin(self, group);
         let read_index = self.backend.read_barrier(group).await?;
         drop(pending);
-        // A replica that received its first snapshot during this wait must still catch up with the log.
+        // A replica that received its first snapshot during the barrier must still catch up with the log.
         self.backend.catch_up(group).await?;
         // The name and the fence may lag behind the log while the group's key index is being loaded into memory.
         if self.backend.machine().is_loading(group) {
             Box::pin(self.ask(group, move |machine| machine.load(group))).await?;
         }
-        self.check_fence(group).map(|()| read_index)
+        self.check_name_and_fence(group).map(|()| read_index)
     }
 
     /// Adds the name that the client used to a command, so that the group can check it against its fence when it applies the
     /// command. Only an enrolled node adds the name, because no other node writes fences to a log.
-    pub(super) fn addressed(&self, command: Bytes) -> Bytes {
-        match self.chosen() {
+    pub(super) fn add_requested_name(&self, command: Bytes) -> Bytes {
+        match self.requested_name() {
             Some(name) if self.backend.records().is_enrolled() => fence::addressed(&command, name),
             Some(_) | None => command,
         }
@@ -92,18 +94,19 @@ impl<B: Backend> Gate<B> {
 
     /// Fails if the group had lost the name that the client used by the time a command was applied.
     ///
-    /// A group with a fence has refused such a command, so the client is told to retry. A group without a fence has applied the
-    /// command, so the client gets a timeout, which means that the outcome is unknown.
-    pub(super) fn check_outcome(
+    /// - A group with a fence has refused such a command. The command had no effect, so the client is told to retry.
+    /// - A group without a fence does not check names, and has applied the command. The client must not assume that the command has
+    ///   reached the name's current owner, so it gets a timeout, which means that the outcome is unknown.
+    pub(super) fn check_name_after_apply(
         &self,
         group: GroupId,
         outcome: &ApplyOutcome,
     ) -> Result<(), Status> {
         if matches!(outcome.result, Err(Refusal::Renamed)) {
             Err(fence_error(group))
-        } else if self.chosen.is_some()
+        } else if self.requested_name.is_some()
             && !self.has_fence(group)
-            && self.check_fence(group).is_err()
+            && self.check_name_and_fence(group).is_err()
         {
             Err(BackendError::Timeout.into())
         } else {

@@ -3,6 +3,9 @@
 //! A request can select its group by its port, its metadata or its host name. A client's certificate can also name a group, and
 //! then restricts the client to that group. A request that selects no group goes to the node's default group.
 //!
+//! In this file, `named` is the group that the request itself selects, and `certified` is the group of the certificate. A `GroupRef`
+//! is a name or an id as the client gave it, and `find` resolves it. `authorise_group` combines these steps.
+//!
 //! The methods belong to the `Gate`, through which every request of the etcd API reaches its group. The *records* are this node's
 //! copy of the cluster's list of nodes and groups. A node that is registered in that list is *enrolled*.
 
@@ -56,23 +59,28 @@ impl<B: Backend> Gate<B> {
     ) -> Result<SelectedGroup, Status> {
         let certified = self.group_of_certificate(extensions)?;
         // The node's access rules apply to an identified client whose certificate is not restricted to one group.
-        if let (None, Some(access), Some(names)) =
-            (&certified, self.backend.access(), self.client(extensions)?)
-        {
+        if let (None, Some(access), Some(names)) = (
+            &certified,
+            self.backend.access(),
+            self.client_names(extensions)?,
+        ) {
             let allowed = access.borrow().check_keys(names);
             allowed.inspect_err(|_| on_refusal())?;
         }
         self.select_group(certified, metadata, extensions)
     }
 
-    /// Returns the group of a request for a health or metrics page. A client with any role on the node may ask about any group.
+    /// Returns the group of an HTTP request for a health or metrics page. A client with any role on the node may ask about any group.
+    /// Any other client is limited to the groups whose keys it may access.
     pub(crate) fn group_of_page(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
         match self.check_role(extensions, Role::Read) {
-            Ok(()) => Ok(self.select_group(None, metadata, extensions)?.0),
+            Ok(()) => self
+                .select_group(None, metadata, extensions)
+                .map(|(group, _name)| group),
             Err(_) => self.group_of(metadata, extensions),
         }
     }
@@ -93,8 +101,10 @@ impl<B: Backend> Gate<B> {
         let (group, name) = match (certified, named) {
             (None, None) => self.resolve_group_ref(self.default_group()?)?,
             (None, Some(choice)) | (Some(choice), None) => choice,
-            (Some(certified), Some(named)) if certified.0 == named.0 => {
-                (certified.0, certified.1.or(named.1))
+            (Some((certified, certified_name)), Some((named, request_name)))
+                if certified == named =>
+            {
+                (certified, certified_name.or(request_name))
             }
             (Some((certified, _)), Some((named, _))) => {
                 return Err(Status::permission_denied(format!(
@@ -168,7 +178,7 @@ impl<B: Backend> Gate<B> {
     /// Returns the value of `--default-group`. Fails if that is `none`.
     pub(crate) fn configured_default(&self) -> Result<GroupRef, Status> {
         self.settings().default_group.clone().ok_or_else(|| {
-Status::invalid_argument(format!(
+            Status::invalid_argument(format!(
                 "multiraft: the request selects no group, and this node has no default: use the group's port or host name, or \
                  metadata {GROUP_METADATA}"
             ))
@@ -194,7 +204,7 @@ Status::invalid_argument(format!(
     ///
     /// A tenant is the owner of a group. Its id stays the same when a restore replaces the group.
     fn group_refs_in_certificate(&self, extensions: &Extensions) -> Result<Vec<GroupRef>, Status> {
-        let names = self.client(extensions)?.into_iter();
+        let names = self.client_names(extensions)?.into_iter();
         // A node that serves only one group ignores the certificate's host names.
         let names = names.filter(|_| self.mode().sole_group().is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
@@ -215,7 +225,10 @@ Status::invalid_argument(format!(
     /// Returns the names that identify a client: those in its certificate, or the name of its access token.
     ///
     /// For an anonymous client, the call fails if the node requires an identity, and otherwise returns `None`.
-    fn client<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a ClientNames>, Status> {
+    fn client_names<'a>(
+        &self,
+        extensions: &'a Extensions,
+    ) -> Result<Option<&'a ClientNames>, Status> {
         let names = ClientNames::of(extensions)?;
         if names.is_none()
             && self
@@ -251,7 +264,7 @@ Status::invalid_argument(format!(
         Ok(())
     }
 
-    /// Returns a client's role on the node.
+    /// Returns a client's role on the node, or `None` if it has none. `None` compares as lower than every role.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
         if let Some(group) = self.mode().node_auth_group() {
             // The node acts as an etcd member. Its own services follow the group's authentication rules, because a client could
@@ -265,7 +278,9 @@ Status::invalid_argument(format!(
         let Some(access) = self.backend.access() else {
             return Ok(Some(Role::Operate));
         };
-        let names = self.client(extensions)?.ok_or_else(unidentified_error)?;
+        let names = self
+            .client_names(extensions)?
+            .ok_or_else(unidentified_error)?;
         Ok(access.borrow().role(names.common.as_deref()))
     }
 
@@ -281,7 +296,7 @@ Status::invalid_argument(format!(
         &self,
         extensions: &Extensions,
     ) -> Result<Option<SelectedGroup>, Status> {
-        let Some(names) = self.client(extensions)? else {
+        let Some(names) = self.client_names(extensions)? else {
             return Ok(None);
         };
         let (mut groups, mut first_name) = (BTreeSet::new(), None);
@@ -325,8 +340,8 @@ Status::invalid_argument(format!(
         match groups[..] {
             [group] => Ok(group),
             [] if enrolled_node.is_some() => Err(BackendError::UnknownName(name)),
-            // No local replica has this name now. The name still resolves to a group that had it when its local state was removed,
-            // provided that this node knows that the group still exists.
+            // No local replica has this name now, but the state machine remembers the names of replicas whose state it has removed.
+            // Such a name still resolves, provided that this node knows that its group still exists.
             [] => {
                 let formerly_named = self.backend.machine().group_once_named(&name);
                 let is_known_to_exist = |group: &GroupId| {
@@ -365,7 +380,7 @@ Status::invalid_argument(format!(
     /// Returns the user that a client's certificate names.
     fn common_name<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a String>, Status> {
         let is_trusted = self.mode().trusts_common_names();
-        let names = self.client(extensions)?.filter(|_| is_trusted);
+        let names = self.client_names(extensions)?.filter(|_| is_trusted);
         Ok(names.and_then(|_| extensions.get().and_then(ClientCertificate::user)))
     }
 }

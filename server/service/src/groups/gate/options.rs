@@ -53,7 +53,7 @@ impl<B: Backend> Gate<B> {
         // Options exist since command format 2.
         self.await_format(group, 2).await?;
         // The pin keeps the group's key index in memory until the entry is applied. Otherwise the proposal returns no outcome.
-        let _pin = self.load(group).await;
+        let _pin = self.load_and_pin(group).await;
         let outcome = self
             .backend
             .propose(group, encode_options(change), None)

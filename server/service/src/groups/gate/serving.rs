@@ -30,9 +30,13 @@ pub(crate) struct ExportBarrier {
 impl<B: Backend> Gate<B> {
     /// Waits until the replica has caught up, so that its access rules are current.
     ///
-    /// `Need::Known` marks a request that any authenticated user may send, such as a status request. Such a request does not wait if
-    /// the replica has no readable state, in which case `check_local` fails.
-    pub(super) async fn await_rules(&self, group: GroupId, need: &Need) -> Result<(), Status> {
+    /// One case returns at once: the replica has no readable state, and the request needs only `Need::Known`. Any authenticated user
+    /// may send such a request. An example is a status request.
+    pub(super) async fn await_current_rules(
+        &self,
+        group: GroupId,
+        need: &Need,
+    ) -> Result<(), Status> {
         if *need == Need::Known && self.backend.check_local(group).is_err() {
             return Ok(());
         }
@@ -50,7 +54,8 @@ impl<B: Backend> Gate<B> {
             return self.admit(request, Need::Known).await;
         }
         // Without a leader, the locally applied access rules decide, however stale they are.
-        self.check_applied(group, &from, Need::Known).await?;
+        self.check_by_applied_rules(group, &from, Need::Known)
+            .await?;
         Ok(group)
     }
 
@@ -60,7 +65,7 @@ impl<B: Backend> Gate<B> {
         self.check_still_current(group)
     }
 
-    /// Fails if the replica is no longer up to date. Its state can be replaced while a read waits for a thread or for memory.
+    /// Fails if the replica is no longer current. Its state can be replaced while a read waits for a thread or for memory.
     pub(super) fn check_still_current(&self, group: GroupId) -> Result<(), Status> {
         if self.backend.is_current(group) {
             return Ok(());
@@ -96,10 +101,12 @@ impl<B: Backend> Gate<B> {
         let mut last_revision = None;
         loop {
             outage_signal.notified().await;
+            let applied_revision = self.backend.machine().revision_now(group).or(last_revision);
+            let has_progressed = applied_revision != last_revision;
+            last_revision = applied_revision;
             // A slow disk (`Stuck`) does not end the stream while the replica makes progress: each new revision restarts the outage
             // timer. The exception is a node that load balancers should avoid, for which `check_useful` fails.
-            let applied_revision = self.backend.machine().revision_now(group).or(last_revision);
-            if std::mem::replace(&mut last_revision, applied_revision) != applied_revision
+            if has_progressed
                 && self.backend.condition() == NodeCondition::Stuck
                 && self.backend.check_useful().is_ok()
             {
@@ -114,14 +121,14 @@ impl<B: Backend> Gate<B> {
 
     /// Waits for the read barrier of an operator's export. If the group elects no leader, the locally applied state is used.
     pub(crate) async fn export_barrier(&self, group: GroupId) -> Result<ExportBarrier, Status> {
-        let confirmed = self.barrier_unless_leaderless(group, false).await?;
-        let index = confirmed.map_or_else(|| self.backend.check_local(group), Ok)?;
-        if confirmed.is_none() {
+        let confirmed_index = self.barrier_unless_leaderless(group, false).await?; // linearizable
+        let index = confirmed_index.map_or_else(|| self.backend.check_local(group), Ok)?;
+        if confirmed_index.is_none() {
             tracing::warn!(%group, "a group without a leader is copied: the copy may lack acknowledged writes");
         }
         Ok(ExportBarrier {
             index,
-            is_confirmed: confirmed.is_some(),
+            is_confirmed: confirmed_index.is_some(),
         })
     }
 

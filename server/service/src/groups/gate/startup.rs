@@ -22,15 +22,16 @@ const RETRY_PERIOD: Duration = Duration::from_millis(50);
 
 impl<B: Backend> Gate<B> {
     /// Whether the member is still starting, so that calls have to wait for [`Self::startup_complete`].
+    /// The first call that finds the member ready also records that the startup is complete.
     pub(crate) fn is_starting_up(&self) -> bool {
         if self.mode().member().is_none() || self.startup_complete.initialized() {
             return false;
         }
-        let is_current = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_vote();
-        if is_current {
-            self.startup_complete.set(()).ok(); // the error is harmless: a waiting call may be setting the cell too
+        let is_ready = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_vote();
+        if is_ready {
+            self.startup_complete.set(()).ok(); // fails harmlessly if a waiting call is setting the cell too
         }
-        !is_current
+        !is_ready
     }
 
     /// Whether a starting etcd member was added as a voter, and is still a learner.
@@ -63,8 +64,8 @@ impl<B: Backend> Gate<B> {
                 Ok(rules.has_blank_key())
             })
         });
-        // The result is a response header, and whether the key is blank.
-        if let (_, true) = blank_key_query.await? {
+        let (_header, has_blank_key) = blank_key_query.await?;
+        if has_blank_key {
             let change = Some(Change::Enable(AuthEnabling {
                 token_key: rand::random::<[u8; 32]>().to_vec(),
                 replaces_blank_key: true,

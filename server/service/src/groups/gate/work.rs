@@ -1,9 +1,9 @@
 //! Charges a request to its group's rate limit before it is proposed, for the estimated [`Work`] of applying it. These methods
 //! belong to the `Gate`, through which each request handler reaches a group.
 //!
-//! The estimate uses the current state, which the requests in flight can change. A group therefore has only a few expensive
-//! requests in flight, and each is estimated again when it gets its concurrency permit. Without these two rules,
-//! a client could cause far more work than it is charged for:
+//! The estimate uses the current state, which the requests in flight can change. A request is *expensive* if its estimate is high, or
+//! if it can store more bytes than it carries. A group has only a few expensive requests in flight, and each is estimated again when
+//! it gets its concurrency permit. Without these two rules, a client could cause far more work than it is charged for:
 //! 1. A client puts a large value.
 //! 2. Before that put is applied, thousands of puts with `ignore_value` follow. Each writes the key's value again.
 //! 3. Each of those puts was charged only for the key's earlier, small value.
@@ -49,7 +49,7 @@ impl<B: Backend> Gate<B> {
     /// Refuses an unauthorised request before its group is charged.
     /// A refusal is checked again after a read barrier (a wait until this replica has applied all committed entries), because the
     /// replica may lack the newest permissions.
-    pub(super) async fn check_rights(
+    pub(super) async fn check_permission_before_charge(
         &self,
         group: GroupId,
         from: &Credentials,
@@ -60,8 +60,7 @@ impl<B: Backend> Gate<B> {
         }
         let check = || {
             let (from, request) = (from.clone(), request.clone());
-            // `identify` runs the check on a thread for permission lookups.
-            self.identify(group, move |machine| {
+            self.look_up_sender(group, move |machine| {
                 machine.check_request(group, &from, &request)
             })
         };
@@ -102,13 +101,14 @@ impl<B: Backend> Gate<B> {
             self.check_previous_values(reach, work)?;
             let cost = Cost::of_work(work);
             let unpaid = cost.beyond(paid);
-            // Wait for the rate limit only if the unpaid cost is high, and exceeds what is already paid. If each small increase
-            // caused another wait, a growing group would delay the request for ever.
+            // `pay` waits for the rate limit and then charges, whereas `charge` does not wait. The request waits only if the unpaid
+            // cost is high, and exceeds what is already paid. If each small increase caused another wait, a growing group would
+            // delay the request for ever.
             if unpaid >= Cost::HEAVY && unpaid > paid {
                 permit.pay(unpaid).await?;
                 paid = cost;
             } else if expensive_permit.is_none() && (cost >= Cost::HEAVY || reach.multiplies()) {
-                // The request is costly, or can store more bytes than it carries ("multiplies").
+                // The request is expensive. `multiplies` means that it can store more bytes than it carries.
                 expensive_permit =
                     Some(Arc::new(self.admission.expensive_writes.take(group).await));
             } else {
@@ -120,6 +120,7 @@ impl<B: Backend> Gate<B> {
 
     /// Refuses a deletion whose previous values (`prev_kv`) would not fit into a response. Reading them would only waste memory.
     fn check_previous_values(&self, reach: &Reach, work: Work) -> Result<(), Status> {
+        // `request_limit` is the size limit for this deletion's previous values. A request that does more than delete has none.
         let Some(request_limit) = reach.most_previous_bytes() else {
             return Ok(());
         };

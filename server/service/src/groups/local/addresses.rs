@@ -3,6 +3,8 @@
 //! A node requests the address book of each peer that connects, and keeps the responses in a file. etcd's `MemberList` call can
 //! therefore give the address of a member that is down, even after this node restarts. The file is a cache: without it, a node
 //! learns the addresses again from its running peers.
+//!
+//! The protocol's fields for the address book are named `directory`. They are unrelated to the cluster's metadata group of that name.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -24,8 +26,7 @@ use super::peers::inquire;
 use crate::config::{Config, NO_GROUP, NodeSettings};
 use crate::groups::checked_file;
 
-/// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32. The response's field `directory`
-/// is the address book.
+/// The file in the data directory. It holds an encoded [`PeerResponse`], followed by its CRC-32.
 const FILE: &str = "client-addresses";
 /// If the book has more entries than this, it drops the nodes that share no group with this node.
 const MAX_ENTRIES: usize = 1024;
@@ -46,6 +47,7 @@ pub(crate) fn client_address(entry: &Entry) -> Option<PeerAddress> {
 pub(super) struct AddressBook {
     /// This node's entry.
     own: Entry,
+    /// The entries of the peers, by node id.
     peers: Mutex<BTreeMap<u32, Entry>>,
     path: PathBuf,
 }
@@ -73,7 +75,7 @@ impl AddressBook {
     }
 
     /// Completes this node's entry from its settings.
-    pub fn describe(&mut self, settings: &NodeSettings) {
+    pub fn complete_own_entry(&mut self, settings: &NodeSettings) {
         self.own.port_offset = settings.group_port_offset.into();
         (self.own.default_group, self.own.default_name) = match &settings.default_group {
             Some(GroupRef::Id(group)) => (group.0, String::new()),
@@ -93,7 +95,7 @@ impl AddressBook {
         peers.values().chain([&self.own]).cloned().collect()
     }
 
-    /// Records the addresses of the connected peers.
+    /// Records the client addresses that the transport knows for the connected peers.
     fn record_addresses(&self, transport: &TcpTransport) {
         let addresses = transport.client_addresses();
         let mut peers = self.peers.lock();
@@ -104,7 +106,8 @@ impl AddressBook {
         }
     }
 
-    /// Records a peer's response. Its entries for other nodes only fill gaps, because they may be older than the local ones.
+    /// Merges the address book of peer `from` into this one. The peer's own entry replaces the stored one. Its entries for other
+    /// nodes only fill gaps, because they may be older than the local ones.
     fn record_response(&self, from: NodeId, response: PeerResponse) {
         let mut peers = self.peers.lock();
         if let Some(stored) = peers.get_mut(&from.get()) {
@@ -138,13 +141,13 @@ impl AddressBook {
         }
     }
 
-    /// Writes the file if the entries differ from `saved`, which holds the entries of the last write.
-    async fn save(&self, saved: &mut Vec<Entry>) -> io::Result<()> {
+    /// Writes the file if the entries differ from `saved_entries`, which holds the entries of the last write.
+    async fn save(&self, saved_entries: &mut Vec<Entry>) -> io::Result<()> {
         let entries: Vec<Entry> = self.peers.lock().values().cloned().collect();
-        if entries != *saved {
+        if entries != *saved_entries {
             let (path, copy) = (self.path.clone(), entries.clone());
             tokio::task::spawn_blocking(move || write(&path, copy)).await??;
-            *saved = entries;
+            *saved_entries = entries;
         }
         Ok(())
     }
@@ -177,8 +180,8 @@ impl HostBackend {
             return;
         };
         let (book, mut requests) = (&self.address_book, JoinSet::new());
-        let mut saved = book.peers.lock().values().cloned().collect();
-        let mut is_saved = true;
+        let mut saved_entries = book.peers.lock().values().cloned().collect();
+        let mut last_save_succeeded = true;
         loop {
             tokio::select! {
                 connected = self.events.take_newly_connected() => {
@@ -191,15 +194,15 @@ impl HostBackend {
                     book.record_response(node, response);
                 },
                 // The failed write is repeated below.
-                () = tokio::time::sleep(RETRY_INTERVAL), if !is_saved => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if !last_save_succeeded => {}
             }
             book.prune(transport);
-            let result = book.save(&mut saved).await;
+            let result = book.save(&mut saved_entries).await;
             // Only the first of several consecutive failures is logged.
-            if let (Err(error), true) = (&result, is_saved) {
+            if last_save_succeeded && let Err(error) = &result {
                 tracing::warn!(path = %book.path.display(), %error, "the client addresses of peers are not saved");
             }
-            is_saved = result.is_ok();
+            last_save_succeeded = result.is_ok();
         }
     }
 }

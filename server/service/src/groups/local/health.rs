@@ -43,7 +43,7 @@ struct Stepper {
     health: Health,
     /// The actions that the driver has not taken yet.
     actions: Vec<Action>,
-    /// Whether the [`driver`] loop has started.
+    /// Whether the [`driver`] loop has started. Steps can run earlier, because request handlers also run them.
     has_driver: bool,
 }
 
@@ -124,11 +124,12 @@ impl HostBackend {
         self.events.unsettled().health_for_peer(disk)
     }
 
-    /// Queues a peer's notice about its disk space. A change between full and not full triggers a step at once.
+    /// Queues a peer's notice about its disk space. If the peer's disk has become full, or is no longer full, a step runs at once.
     pub(super) fn on_notice(&self, from: NodeId, notice: &PeerRequest) {
         let input = Input::Notice(from, Box::new(notice.clone()));
         self.monitor.inputs.lock().push(input);
-        if notice.lacks_room() != self.verdicts().full_nodes.contains(&from) {
+        let was_full = self.verdicts().full_nodes.contains(&from);
+        if notice.lacks_room() != was_full {
             self.monitor.urgent.notify_one();
         }
     }

@@ -27,17 +27,22 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// The pause before a request without a response is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A request, and the sender for its response. `None` is sent if the leader's version does not know the request.
+/// A request, and the sender for its response. The receiver sees one of three outcomes:
+/// - `Some(response)`: the peer has responded.
+/// - `None`: the peer's version does not know the request.
+/// - A closed channel: the inquiry has failed.
 type QueuedRequest = (LeaseRequest, oneshot::Sender<Option<LeaseResponse>>);
 
 /// The queued requests for each node. A node has an entry for as long as a task sends its requests.
 #[derive(Default)]
-pub(super) struct Batches(Mutex<BTreeMap<NodeId, Vec<QueuedRequest>>>);
+pub(super) struct Batches {
+    queues: Mutex<BTreeMap<NodeId, Vec<QueuedRequest>>>,
+}
 
 impl Batches {
     /// Queues a request for a node, and starts the node's sending task if none runs.
     fn push(self: &Arc<Self>, transport: &Arc<TcpTransport>, node: NodeId, queued: QueuedRequest) {
-        match self.0.lock().entry(node) {
+        match self.queues.lock().entry(node) {
             Entry::Occupied(mut queue) => queue.get_mut().push(queued),
             Entry::Vacant(queue) => {
                 queue.insert(vec![queued]);
@@ -48,7 +53,7 @@ impl Batches {
 
     /// Takes the next batch for a node. If the queue is empty, it removes the node's entry and returns `None`.
     fn take(&self, node: NodeId) -> Option<Vec<QueuedRequest>> {
-        let mut queues = self.0.lock();
+        let mut queues = self.queues.lock();
         let queue = queues.get_mut(&node)?;
         queue.retain(|(_, sender)| !sender.is_closed());
         if queue.is_empty() {
@@ -107,7 +112,8 @@ impl HostBackend {
         if leader == self.node_info.node {
             return self.remaining_as_leader(group, needed, id);
         }
-        let (requested_at, (sender, response)) = (Instant::now(), oneshot::channel());
+        let requested_at = Instant::now();
+        let (sender, receiver) = oneshot::channel();
         if let Some(transport) = &self.transport {
             let (GroupId(group), Index(needed)) = (group, needed);
             let request = LeaseRequest { group, needed, id };
@@ -117,17 +123,19 @@ impl HostBackend {
             // Without a transport the leader cannot be asked, so the local estimate below applies.
             sender.send(None).ok();
         }
-        let Some(response) = response.await.ok()? else {
-            // The leader runs an older version that does not know the request. Such a leader never pauses the countdown of a
-            // lease, so this replica's estimate must not include pauses either.
+        let response_if_supported = receiver.await.ok()?;
+        let Some(response) = response_if_supported else {
+            // The leader runs an older version that does not know the request. This replica therefore estimates the time itself.
+            // An older leader never pauses the countdown of a lease, so the estimate must not include pauses either.
             let time = self.machine().lease_time_now(group, needed, id)?;
             return Some(time.remaining_without_pauses);
         };
+        // The response has no time if, for example, the peer no longer leads or has not applied `needed` yet.
         let remaining = Duration::from_millis(response.remaining_millis?);
         Some(remaining.saturating_sub(requested_at.elapsed()))
     }
 
-    /// Returns the remaining time if this node leads.
+    /// Returns the remaining time if this node leads, and measures the lease in its current term.
     /// The leadership is not confirmed with a quorum. A deposed leader's result is never too high, because a new leader can only
     /// extend the lease.
     fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{HostBackend, read_error};
 use crate::error::BackendError;
-use crate::groups::events::replays::Replay;
+use crate::groups::events::replays::ReplayId;
 
 /// The maximum number of concurrent requests for a read index. They share the engine's queues with clients' requests.
 const MAX_IN_FLIGHT: usize = 512;
@@ -32,13 +32,14 @@ impl HostBackend {
         loop {
             tokio::select! {
                 () = self.events.wait_for_new_replays(), if !needs_search => needs_search = true,
-                // A finished request triggers a search, because it may have failed, or other replays may wait for its place.
+                // A finished request triggers a search: it may have failed, or `MAX_IN_FLIGHT` may have held back other replays.
                 Some(group) = in_flight.next() => needs_search |= requested_groups.remove(&group),
                 () = sleep_until(next_search), if needs_search => {
-                    // `led_replays` lists the replays of the replicas that know a leader.
-                    let unrequested = self.events.led_replays().into_iter().filter(|(group, _)| requested_groups.insert(*group));
+                    let replays = self.events.replays_with_leader().into_iter();
+                    // The filter marks each group as requested. It is lazy, so it marks only the groups that `take` lets through.
+                    let unrequested = replays.filter(|(group, _)| requested_groups.insert(*group));
                     for (group, replay) in unrequested.take(MAX_IN_FLIGHT - in_flight.len()) {
-                        in_flight.push(this.try_end_replay(group, replay));
+                        in_flight.push(this.try_complete_replay(group, replay));
                     }
                     (next_search, needs_search) = (Instant::now() + SEARCH_PERIOD, false);
                 }
@@ -46,19 +47,19 @@ impl HostBackend {
         }
     }
 
-    /// As [`Self::end_replay`], but only logs a failure. Returns the group.
-    async fn try_end_replay(&self, group: GroupId, replay: Replay) -> GroupId {
-        if let Err(error) = self.end_replay(group, replay).await {
+    /// As [`Self::complete_replay`], but only logs a failure. Returns the group.
+    async fn try_complete_replay(&self, group: GroupId, replay: ReplayId) -> GroupId {
+        if let Err(error) = self.complete_replay(group, replay).await {
             tracing::debug!(%group, %error, "a replica has not caught up yet");
         }
         group
     }
 
-    /// Waits for a read index, and then marks the replay as ended.
-    pub(super) async fn end_replay(
+    /// Requests a read index, waits until the replica has applied it, and then marks the replay as ended.
+    pub(super) async fn complete_replay(
         &self,
         group: GroupId,
-        replay: Replay,
+        replay: ReplayId,
     ) -> Result<(), BackendError> {
         match self
             .host

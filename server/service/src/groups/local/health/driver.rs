@@ -24,7 +24,7 @@ use crate::spawning::SpawnBoxed;
 /// Runs the loop until the future is dropped.
 pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     let monitor = &node.gate.backend().monitor;
-    let mut host = HostDriver::new(Arc::clone(&node.host), service);
+    let mut host_driver = HostDriver::new(Arc::clone(&node.host), service);
     let mut tasks = JoinSet::new();
     let mut ticks = interval(STEP_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -32,7 +32,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                host.measure().await;
+                host_driver.measure().await;
                 transfer_groups_with_failing_reads(&node);
             }
             () = monitor.urgent.notified() => {}
@@ -40,10 +40,11 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         while let Some(Ok(outcome)) = tasks.try_join_next() {
             monitor.inputs.lock().push(outcome);
         }
-        // `judge` runs one step of the state machine, which queues the actions below.
+        // This call runs one step of the state machine, which queues its actions in `monitor.stepper`.
         node.judge();
-        // A node with a full disk keeps a reserve of space for deletions. Tell the log and the store which groups may use that
-        // reserve: the groups that cannot form a quorum without a voter whose disk is full.
+        // A node with a full disk keeps a reserve of space for deletions. A group may use that reserve if it cannot form a quorum
+        // without a voter whose disk is full. `needing` lists those groups. The log and the store each have an account of their
+        // disk space, which needs that list.
         let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_dependent_groups(Arc::clone(&groups_using_reserve));
@@ -64,7 +65,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                     drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
                 }
                 // Stop or resume requesting leaderships, or transfer all of them.
-                Action::Shift(shift) => host.shift(shift).await,
+                Action::Shift(shift) => host_driver.shift(shift).await,
                 Action::Transfer(group, successor) => {
                     node.host.transfer_leadership(group, successor);
                 }
@@ -72,7 +73,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Decline(groups) => node.host.decline_entries(&groups),
                 // Report these replicas as ready, although no leader has confirmed their membership yet.
                 Action::Announce(groups) => node.events.announce(&groups),
-                Action::Log(change) => host.report(&change).await,
+                Action::Log(change) => host_driver.report(&change).await,
             }
         }
     }
@@ -139,6 +140,7 @@ async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
         Scope::All => node.events.led(),
         Scope::Lagging => {
             let peers: Vec<_> = node.transport.peers().into_keys().collect();
+            // `survey` summarises each local group. A summary's `lag` is above 0 if a follower is behind.
             let summaries = node.host.survey(&peers).await.into_iter();
             summaries
                 .filter(|it| it.lag > 0)
@@ -147,7 +149,7 @@ async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
         }
     };
     if groups.is_empty() {
-        return Input::Visited(scope, Vec::new()); // an empty list would select all groups
+        return Input::Visited(scope, Vec::new()); // `status` would take an empty list to mean all groups
     }
     let statuses = node.host.status(&groups).await;
     let led_groups = statuses

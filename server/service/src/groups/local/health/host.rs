@@ -18,8 +18,10 @@ use crate::groups::probe::Probe;
 /// Returns the state of the node's disk: whether it has failed, which writes still fit, and how fast it responds.
 pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() -> bool) -> Disk {
     let machine = host.machine();
-    // Each variant names the writes that the disk still accepts. "Room" is free space. A full disk refuses puts (`to_grow`), and keeps
-    // a reserve for deletions. `lacks_room_to_share` means that half of that reserve is used.
+    // Each variant of `FreeSpace` names the writes that the disk still accepts. A disk that fills up passes three thresholds:
+    // 1. `lacks_room_to_grow`: puts are refused, and the remaining space is a reserve for deletions.
+    // 2. `lacks_room_to_share`: half of that reserve is used.
+    // 3. `lacks_room`: ordinary log entries no longer fit.
     let free_space = if machine.lacks_room() || !log_has_space() {
         FreeSpace::Nothing
     } else if machine.lacks_room_to_share() {
@@ -49,7 +51,7 @@ pub(crate) struct HostDriver {
     host: Arc<Host<KvMachine>>,
     service: HealthReporter,
     /// Runs the measurement of the free space on a blocking thread.
-    free_space: Probe<()>,
+    free_space_probe: Probe<()>,
     /// The running transfers of this node's leaderships.
     transfers: JoinSet<()>,
 }
@@ -59,15 +61,18 @@ impl HostDriver {
         Self {
             host,
             service,
-            free_space: Probe::default(),
+            free_space_probe: Probe::default(),
             transfers: JoinSet::new(),
         }
     }
 
-    /// Measures the free space. The previous result stays in use while the file system hangs.
+    /// Makes the state machine measure the free space, which `observe_disk` then reads. The previous measurement stays in use while
+    /// the file system hangs.
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
-        self.free_space.ask(move || machine.look_for_room()).await;
+        self.free_space_probe
+            .ask(move || machine.look_for_room())
+            .await;
     }
 
     /// Logs a change of the node's health, and updates the gRPC health service if the node's condition has changed.

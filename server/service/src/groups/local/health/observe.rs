@@ -22,8 +22,8 @@ use super::host::observe_disk;
 use crate::config::Identity;
 use crate::groups::{Backend, NodeParts};
 
-// A machine gets a new node id with each new disk, and `SEAT_STRIDE` is the difference between those ids. Two crates define it, and
-// they must agree.
+// A *seat* is a machine's fixed number. Each new disk of the machine gets a new node id, which is derived from that number.
+// `SEAT_STRIDE` is the difference between those ids. Two crates define it, and they must agree.
 const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
 
 /// Collects the observations for one step of the state machine, and drains the inputs that were queued for it.
@@ -40,12 +40,12 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     };
     let inputs = std::mem::take(&mut *backend.monitor.inputs.lock());
     Observations {
-        has_started: false, // `NodeParts::judge` sets it
+        has_started: false, // `NodeParts::evaluate_health` sets it
         disk: observe_disk(&node.host, || node.host.has_room()),
         logged_entries: node.log.durable_entries().get(),
         peers: node.transport.peers().into_keys().collect(),
         connected: node.events.connected().into_iter().collect(),
-        // Another process runs under this node's id, or the peers are enrolled and this node is not.
+        // Peers refuse this node: another process runs under its id, or they are enrolled and this node is not.
         is_shut_out: node.transport.is_shut_out(),
         enrolment,
         has_conflicting_records: backend.records.is_in_conflict(),
@@ -76,8 +76,8 @@ impl Lookups for NodeParts {
     }
 
     fn recorded_nodes(&self) -> BTreeSet<NodeId> {
-        // These are the directory's members, and a few other nodes. The last argument selects those other nodes. It is constant, so
-        // each call returns the same ones.
+        // Despite its name, this method returns only some of the recorded nodes: the directory's voters, and a few others.
+        // The last argument of `search_targets` selects the others. It is constant, so each call returns the same ones.
         let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, 0);
         nodes.remove(&self.about.node);
         nodes
@@ -85,8 +85,8 @@ impl Lookups for NodeParts {
 
     /// Fails until the replicas that were lost with this machine's previous disk have been replaced.
     ///
-    /// A seat is a machine's fixed number. Each new disk of the machine gets a new node id, which is derived from that number.
-    /// The check always passes on a node that runs without `--join` and is not enrolled, because its cluster may have no directory.
+    /// The check applies only to a node with a seat. It is skipped if the node runs without `--join` and is not enrolled, because its
+    /// cluster may then have no directory.
     fn check_seat(&self) -> Result<(), Unhealed> {
         let (settings, records) = (self.gate.settings(), self.gate.backend().records());
         match settings.identity {
@@ -119,6 +119,7 @@ impl HostBackend {
     /// Returns the groups that have no local replica, although the directory lists this node as a voter that is not being removed.
     pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
         let (local_groups, catalog) = (self.events.groups(), self.catalog());
+        // Among the directories, only the current one counts. A recovery leaves the records of former ones behind.
         let ordinary_groups = catalog
             .groups()
             .filter(|record| !is_directory(record.group_id));
