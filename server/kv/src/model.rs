@@ -23,6 +23,13 @@ use super::machine::Response;
 /// All keys of one revision.
 pub type Keys = BTreeMap<Bytes, KeyValue>;
 
+#[derive(Debug)]
+struct Lease {
+    ttl: i64,
+    /// The log index of the entry that granted or last renewed the lease.
+    renewal_index: u64,
+}
+
 /// The store at each revision. It supports only the comparisons and sort orders that tests use.
 #[derive(Debug)]
 pub struct Model {
@@ -30,8 +37,8 @@ pub struct Model {
     revisions: Vec<Keys>,
     /// The first readable revision, or 0 before the first compaction.
     compacted: i64,
-    /// The leases by id. Each value is the TTL, and the log index of the last renewal.
-    leases: BTreeMap<i64, (i64, u64)>,
+    /// The leases by id.
+    leases: BTreeMap<i64, Lease>,
     term: u64,
 }
 
@@ -61,7 +68,7 @@ impl Model {
         &self.revisions[usize::try_from(revision - 1).unwrap()]
     }
 
-    /// Skips one revision: adds a revision in which no key changes. It stands for a write to keys that the model does not track.
+    /// Adds a revision in which no key changes. That revision stands for a write to keys that the model does not track.
     pub fn pass(&mut self) {
         self.revisions.push(self.revisions.last().unwrap().clone());
     }
@@ -74,7 +81,7 @@ impl Model {
 
     /// Returns the index of the entry that last renewed a lease, or 0 if the lease does not exist.
     pub fn renewed_by(&self, id: i64) -> u64 {
-        self.leases.get(&id).map_or(0, |lease| lease.1)
+        self.leases.get(&id).map_or(0, |lease| lease.renewal_index)
     }
 
     /// Applies a request as the log entry at `index`.
@@ -82,6 +89,7 @@ impl Model {
         let mut draft = self.draft();
         let response = match request {
             Request::Put(request) => {
+                // The first check validates the request alone, and the second checks it against the keys and leases.
                 check_put(request)?;
                 draft.check_put(request)?;
                 Response::Put(draft.put(request))
@@ -92,7 +100,7 @@ impl Model {
             }
             Request::Txn(request) => {
                 check_txn(request)?;
-                draft.check(draft.branch(request))?;
+                draft.check_branch(draft.branch(request))?;
                 draft.term = 0; // nested responses have no term
                 let mut response = draft.txn(request);
                 draft.term = self.term;
@@ -119,8 +127,8 @@ impl Model {
             }
         };
         // A request creates a revision only if it has changed a key.
-        let keys = draft.is_changed.then_some(draft.keys);
-        self.revisions.extend(keys);
+        let new_revision = draft.is_changed.then_some(draft.keys);
+        self.revisions.extend(new_revision);
         Ok(response)
     }
 
@@ -142,7 +150,8 @@ impl Model {
         if self.leases.contains_key(&id) {
             return Err(Refusal::LeaseExists);
         }
-        self.leases.insert(id, (ttl, index));
+        let renewal_index = index;
+        self.leases.insert(id, Lease { ttl, renewal_index });
         Ok(Response::LeaseGrant(LeaseGrantResponse {
             header: self.draft().header(),
             id,
@@ -154,8 +163,8 @@ impl Model {
     fn renew(&mut self, index: u64, id: i64) -> Response {
         let lease = self.leases.get_mut(&id);
         let ttl = lease.map_or(0, |lease| {
-            lease.1 = index;
-            lease.0
+            lease.renewal_index = index;
+            lease.ttl
         });
         let header = self.draft().header();
         Response::LeaseRenew(LeaseKeepAliveResponse { header, id, ttl })
@@ -203,6 +212,7 @@ struct Draft<'a> {
     keys: Keys,
     /// Whether the request has put or deleted a key so far.
     is_changed: bool,
+    /// The term for response headers.
     term: u64,
 }
 
@@ -235,11 +245,11 @@ impl Draft<'_> {
     }
 
     /// Checks the operations of a branch before any of them is executed.
-    fn check(&self, ops: &[RequestOp]) -> Result<(), Refusal> {
+    fn check_branch(&self, ops: &[RequestOp]) -> Result<(), Refusal> {
         ops.iter().try_for_each(|op| match op.request.as_ref() {
             Some(Op::RequestRange(request)) => self.check_range(request),
             Some(Op::RequestPut(request)) => self.check_put(request),
-            Some(Op::RequestTxn(request)) => self.check(self.branch(request)),
+            Some(Op::RequestTxn(request)) => self.check_branch(self.branch(request)),
             Some(Op::RequestDeleteRange(_)) | None => Ok(()),
         })
     }

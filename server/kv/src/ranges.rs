@@ -6,9 +6,12 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-/// Ranges that neither overlap nor touch, as a map from each start to its exclusive end. `None` means that a range is unbounded.
+/// Ranges that neither overlap nor touch.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Ranges(BTreeMap<Bytes, Option<Bytes>>);
+pub(crate) struct Ranges {
+    /// The exclusive end of each range. `None` means that the range has no upper bound.
+    end_by_start: BTreeMap<Bytes, Option<Bytes>>,
+}
 
 impl Ranges {
     /// Adds the range of a request. An empty `range_end` means a single key, and a single zero byte means no upper bound.
@@ -23,7 +26,7 @@ impl Ranges {
 
     /// Adds all keys of another set.
     pub fn join(&mut self, other: Self) {
-        for (start, end) in other.0 {
+        for (start, end) in other.end_by_start {
             self.merge(start, end);
         }
     }
@@ -34,40 +37,42 @@ impl Ranges {
             return;
         }
         // If an earlier range reaches `start`, the new range is extended back to that range's start.
-        if let Some((earlier_start, other_end)) = self.last_range_starting_by(&start)
-            && other_end
+        if let Some((earlier_start, earlier_end)) = self.last_range_starting_at_or_before(&start)
+            && earlier_end
                 .as_ref()
-                .is_none_or(|other_end| start <= *other_end)
+                .is_none_or(|earlier_end| start <= *earlier_end)
         {
             start = earlier_start.clone();
         }
-        // Each range that starts within the new range, or at its end, is absorbed. The later of the two ends is kept.
-        while let Some((next, _)) = self.0.range(start.clone()..).next()
-            && end.as_ref().is_none_or(|end| next <= end)
+        // Each range that starts within the new range, or at its end, is absorbed. The later of the two ends is kept, and
+        // `zip` yields `None` (no upper bound) if either end is `None`.
+        while let Some((absorbed_start, _)) = self.end_by_start.range(start.clone()..).next()
+            && end.as_ref().is_none_or(|end| absorbed_start <= end)
         {
-            let next = next.clone();
-            let other_end = self.0.remove(&next).flatten();
-            end = end.zip(other_end).map(|(one, other)| one.max(other));
+            let absorbed_start = absorbed_start.clone();
+            let absorbed_end = self.end_by_start.remove(&absorbed_start).flatten();
+            end = end.zip(absorbed_end).map(|(one, other)| one.max(other));
         }
-        self.0.insert(start, end);
+        self.end_by_start.insert(start, end);
     }
 
     /// Whether the set contains every key of a request's range, which has the form that [`Self::add`] takes. If `range_end` is not
     /// after `key`, only `key` is checked.
     pub fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
-        match (range_end, self.last_range_starting_by(key)) {
-            // No range of the set starts at or before `key`, or the request has no upper bound while the set's range has one.
-            (_, None) | ([0], Some((_, Some(_)))) => false,
-            // The set's range has no upper bound.
-            (_, Some((_, None))) => true,
-            (request_end, Some((_, Some(end)))) => key < &**end && request_end <= &**end,
-        }
+        let Some((_, end)) = self.last_range_starting_at_or_before(key) else {
+            return false;
+        };
+        let Some(end) = end else {
+            return true; // the set's range has no upper bound
+        };
+        let is_request_unbounded = matches!(range_end, [0]);
+        !is_request_unbounded && key < &**end && range_end <= &**end
     }
 
-    /// Returns the last range that starts at or before this key.
-    fn last_range_starting_by(&self, key: &[u8]) -> Option<(&Bytes, &Option<Bytes>)> {
+    /// Returns the start and the end of the only range that can contain `key`.
+    fn last_range_starting_at_or_before(&self, key: &[u8]) -> Option<(&Bytes, &Option<Bytes>)> {
         let bounds = (Bound::Unbounded, Bound::Included(key));
-        self.0.range::<[u8], _>(bounds).next_back()
+        self.end_by_start.range::<[u8], _>(bounds).next_back()
     }
 }
 
@@ -93,7 +98,7 @@ mod tests {
         }
         let merged = [("b", Some("k")), ("x", Some("y")), ("z", None)];
         let merged = merged.map(|(start, end)| (start.into(), end.map(Bytes::from)));
-        assert_eq!(ranges, Ranges(merged.into()));
+        assert_eq!(ranges.end_by_start, BTreeMap::from(merged));
         let mut all = Ranges::default();
         all.add(&"a".into(), &"c".into());
         all.join(ranges);

@@ -36,33 +36,41 @@ pub(crate) fn revision_of(
     }
 }
 
-/// The remaining memory for a response, in bytes, or `None` once it is exceeded. A response that exceeds it is omitted entirely. The
-/// limit exists because every replica holds the responses to a whole batch of entries in memory at once.
+/// The memory limit for a response. A response that exceeds the limit is omitted entirely. The limit exists because every replica
+/// holds the responses to a whole batch of entries in memory at once.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ResponseBudget(Option<usize>);
+pub(crate) struct ResponseBudget {
+    /// `None` once the budget is exceeded.
+    remaining_bytes: Option<usize>,
+}
 
 impl ResponseBudget {
     pub fn new(bytes: usize) -> Self {
-        Self(Some(bytes))
+        Self {
+            remaining_bytes: Some(bytes),
+        }
     }
 
     /// Returns the remaining bytes, or `None` if the budget was exceeded.
     pub fn remaining(self) -> Option<usize> {
-        self.0
+        self.remaining_bytes
     }
 
     /// Subtracts the size of a change, and returns whether it fits.
     pub fn try_spend(&mut self, change: &Change) -> bool {
-        self.0 = self.0.and_then(|left| left.checked_sub(change.bytes()));
-        self.0.is_some()
+        self.remaining_bytes = self
+            .remaining_bytes
+            .and_then(|left| left.checked_sub(change.bytes()));
+        self.remaining_bytes.is_some()
     }
 }
 
-/// The first keys of a range, and the request for the remaining ones, if any.
+/// One part of a streamed range: its keys, and the request for the remaining keys if there are any.
 pub(crate) type Part = (Vec<KeyValue>, Option<RangeRequest>);
 
 /// The keys that the first phase of a read has found in the index. Filters and the limit may still remove some of them.
 pub(crate) struct FoundKeys {
+    /// One change for each collected key, in key order.
     changes: Vec<VisibleChange>,
     /// The number of keys in the range, regardless of the limit and the filters.
     count: i64,
@@ -71,7 +79,7 @@ pub(crate) struct FoundKeys {
     /// The maximum number of keys to collect in `changes`.
     max_keys: usize,
     /// The key at which the next call of [`Self::advance`] continues.
-    next: Option<Box<[u8]>>,
+    next_key: Option<Box<[u8]>>,
 }
 
 /// A key's newest change as of the read's revision. It is either in memory, or still to be fetched from the store.
@@ -83,7 +91,7 @@ enum VisibleChange {
 
 impl VisibleChange {
     /// Returns the change, and calls `fetch` if it is not in memory.
-    fn change(
+    fn get_or_fetch(
         self,
         fetch: &mut impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Arc<Change>, StoreError> {
@@ -94,7 +102,7 @@ impl VisibleChange {
     }
 }
 
-/// Finds the keys of a range; `current` is the newest revision that the reader sees.
+/// Runs the whole first phase of a read at once. `current` is the newest revision that the reader sees.
 pub(crate) fn select(
     group: &Group,
     request: &RangeRequest,
@@ -112,8 +120,8 @@ impl FoundKeys {
         let max_keys = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
             // If the keys are sorted after fetching, one extra key shows whether the response must set `more`.
-            Ok(limit) if limit > 0 && !needs_all_keys(request) => {
-                limit.saturating_add(usize::from(needs_fetched_fields(request)))
+            Ok(limit) if limit > 0 && !must_collect_all_keys(request) => {
+                limit.saturating_add(usize::from(filters_or_sorts_after_fetch(request)))
             }
             Ok(_) | Err(_) => usize::MAX,
         };
@@ -122,31 +130,31 @@ impl FoundKeys {
             count: 0,
             revision: revision_of(group, request, current)?,
             max_keys,
-            next: None,
+            next_key: None,
         })
     }
 
-    /// Visits up to `limit` more keys. Returns whether the end of the range was reached.
-    pub fn advance(&mut self, group: &Group, request: &RangeRequest, limit: usize) -> bool {
-        let next = self.next.take();
-        let start = next.as_deref().unwrap_or(&request.key);
+    /// Visits up to `max_visits` more keys of the index. Returns whether the end of the range was reached.
+    pub fn advance(&mut self, group: &Group, request: &RangeRequest, max_visits: usize) -> bool {
+        let next_key = self.next_key.take();
+        let start = next_key.as_deref().unwrap_or(&request.key);
         let span = Span::new(start, &request.range_end);
-        for (visited, (name, key)) in group.keys.range(span).enumerate() {
-            if visited == limit {
-                self.next = Some(name.into());
+        for (visited, (key, history)) in group.keys.range(span).enumerate() {
+            if visited == max_visits {
+                self.next_key = Some(key.into());
                 return false;
             }
-            let Some(revision) = key.revision_at(self.revision) else {
+            let Some(revision) = history.revision_at(self.revision) else {
                 continue;
             };
             self.count += 1;
             if self.changes.len() < self.max_keys {
                 self.changes
-                    .push(match group.cached_change_of(Some(key), revision) {
+                    .push(match group.cached_change_of(Some(history), revision) {
                         Some(change) => VisibleChange::InMemory(Arc::clone(change)),
                         None => VisibleChange::Stored(
                             revision,
-                            key.bytes_at(self.revision).unwrap_or(0),
+                            history.bytes_at(self.revision).unwrap_or(0),
                         ),
                     });
             }
@@ -167,8 +175,8 @@ impl FoundKeys {
         bytes.sum()
     }
 
-    /// Returns a lower bound for the read's memory while keys are still being found. If filters or the limit may remove keys later,
-    /// only the list of found keys counts.
+    /// Returns a lower bound for the read's memory, between two calls of `advance`. Each found key counts as an empty
+    /// `KeyValue` of the response. If the response may omit keys, only the memory of `changes` counts.
     pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
         if may_omit_keys(request) {
             return self.changes.capacity() * size_of::<VisibleChange>();
@@ -195,51 +203,52 @@ impl FoundKeys {
     ) -> Result<bool, StoreError> {
         let has_keys = !self.changes.is_empty();
         for found in self.changes {
-            if !predicate(&found.change(&mut fetch)?.kv) {
+            if !predicate(&found.get_or_fetch(&mut fetch)?.kv) {
                 return Ok(false);
             }
         }
         Ok(has_keys)
     }
 
-    /// Returns one part of a streamed range: the first keys, about `bytes` in total, and a request for the remaining keys. Returns
-    /// `None` if `should_continue` cancels the read.
+    /// Returns one part of a streamed range: the first keys, about `bytes_left` in total, and a request for the remaining keys.
+    ///
+    /// `should_continue` gets the size of each key with its value. The result is `None` if that callback cancels the read.
     pub fn part(
         self,
         request: &RangeRequest,
-        mut bytes: usize,
+        mut bytes_left: usize,
         mut should_continue: impl FnMut(usize) -> bool,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Option<Part>, StoreError> {
         let mut kvs = Vec::new();
-        let (mut next_key, mut limit) = (self.next, request.limit);
+        let (mut next_key, mut remaining_limit) = (self.next_key, request.limit);
         let mut changes = self.changes.into_iter();
         while let Some(visible) = changes.next() {
-            let mut kv = visible.change(&mut fetch)?.kv.clone();
-            bytes = bytes.saturating_sub(size(&kv));
+            let mut kv = visible.get_or_fetch(&mut fetch)?.kv.clone();
+            bytes_left = bytes_left.saturating_sub(size(&kv));
             if request.keys_only {
                 drop_value(&mut kv);
             }
             if !should_continue(size(&kv)) {
                 return Ok(None);
             }
-            let is_part_full = bytes == 0 && changes.len() > 0;
+            let is_part_full = bytes_left == 0 && changes.len() > 0;
             if is_part_full {
                 // The next part starts at the smallest key after this one.
                 next_key = Some([&kv.key, &b"\0"[..]].concat().into());
             }
             kvs.push(kv);
-            limit = limit.saturating_sub(1);
+            remaining_limit = remaining_limit.saturating_sub(1);
             if is_part_full {
                 break;
             }
         }
-        let is_limit_reached = request.limit > 0 && limit <= 0;
+        let is_limit_reached = request.limit > 0 && remaining_limit <= 0;
         let next_request = next_key
             .filter(|_| !is_limit_reached)
             .map(|key| RangeRequest {
                 key: key.into(),
-                limit,
+                limit: remaining_limit,
                 revision: self.revision,
                 ..request.clone()
             });
@@ -253,8 +262,8 @@ impl FoundKeys {
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        let whole = self.build_response_while(|_, _| true, request, header, fetch)?;
-        Ok(whole.unwrap_or_default())
+        let response = self.build_response_while(|_, _| true, request, header, fetch)?;
+        Ok(response.unwrap_or_default())
     }
 
     /// Works like [`Self::build_response`], but returns an empty response if the budget is exceeded.
@@ -280,43 +289,46 @@ impl FoundKeys {
         header: ResponseHeader,
         mut fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<Option<RangeResponse>, StoreError> {
-        let drops_values = request.keys_only && request.sort_target != SortTarget::Value as i32;
+        // A sort by value needs the values even for `keys_only`. They are then removed after the sort.
+        let drops_values_early =
+            request.keys_only && request.sort_target != SortTarget::Value as i32;
         let mut found = self.changes;
-        if !needs_fetched_fields(request) {
+        if !filters_or_sorts_after_fetch(request) {
             // The order is by key, so the keys beyond the limit need not be fetched.
             if descends(request) {
                 found.reverse();
             }
             truncate_to_limit(&mut found, request.limit);
         }
-        // With a limit, only the first `limit` keys in sort order are kept. One extra key shows whether the response must set `more`.
-        let max_sorted_keys = usize::try_from(request.limit)
+        // With a limit, the loop below bounds its memory: it periodically sorts `kvs`, and keeps only the first `limit` keys. One extra
+        // key shows whether the response must set `more`.
+        let max_kept_keys = usize::try_from(request.limit)
             .ok()
             .filter(|limit| *limit > 0)
             .map_or(usize::MAX, |limit| limit.saturating_add(1));
         let capacity = if has_filters(request) {
             0
         } else {
-            found.len().min(max_sorted_keys)
+            found.len().min(max_kept_keys)
         };
         let (mut kvs, mut freed_bytes) = (Vec::with_capacity(capacity), 0);
         for visible in found {
-            let change = visible.change(&mut fetch)?;
+            let change = visible.get_or_fetch(&mut fetch)?;
             let mut added_bytes = 0;
             if matches_filters(&change.kv, request) {
                 let mut kv = change.kv.clone();
-                if drops_values {
+                if drops_values_early {
                     drop_value(&mut kv);
                 }
-                // The keys that the sort below has dropped have freed memory. A new key counts as growth only beyond those bytes.
+                // `freed_bytes` is the memory of the keys that earlier sorts have dropped. A new key reuses it, and adds only the rest.
                 added_bytes = size(&kv).saturating_sub(freed_bytes);
                 freed_bytes -= size(&kv) - added_bytes;
                 kvs.push(kv);
                 // Sorting only when the list has twice the needed length keeps the total cost low.
-                if kvs.len() / 2 >= max_sorted_keys {
+                if kvs.len() / 2 >= max_kept_keys {
                     sort(&mut kvs, request);
                     freed_bytes += kvs
-                        .drain(max_sorted_keys..)
+                        .drain(max_kept_keys..)
                         .map(|kv| size(&kv))
                         .sum::<usize>();
                 }
@@ -326,7 +338,7 @@ impl FoundKeys {
             }
         }
         let mut more = !request.count_only && request.limit > 0 && self.count > request.limit;
-        if needs_fetched_fields(request) {
+        if filters_or_sorts_after_fetch(request) {
             sort(&mut kvs, request);
             more = truncate_to_limit(&mut kvs, request.limit);
         }
@@ -359,30 +371,32 @@ pub fn is_in_key_order(request: &RangeRequest) -> bool {
     !(request.range_end.is_empty()
         || request.count_only
         || descends(request)
-        || needs_fetched_fields(request))
+        || filters_or_sorts_after_fetch(request))
 }
 
 /// Whether a request reads the value of every key in its range, regardless of its limit.
 pub(crate) fn reads_all_values(request: &RangeRequest) -> bool {
-    needs_all_keys(request) && needs_fetched_fields(request)
+    must_collect_all_keys(request) && filters_or_sorts_after_fetch(request)
 }
 
 /// Whether the response may omit some of the keys that were found in the index.
 fn may_omit_keys(request: &RangeRequest) -> bool {
     has_filters(request)
-        || (request.limit > 0 && (needs_all_keys(request) || needs_fetched_fields(request)))
+        || (request.limit > 0
+            && (must_collect_all_keys(request) || filters_or_sorts_after_fetch(request)))
 }
 
-/// Whether all keys must be collected before the limit applies. A sort target without a sort order does not need them, because etcd
-/// then applies the limit first and sorts afterwards.
-fn needs_all_keys(request: &RangeRequest) -> bool {
+/// Whether the first phase must collect every key of the range, because the limit applies only after a filter or a sort.
+///
+/// A request with a sort target but no sort order does not count: etcd then applies the limit first, and sorts afterwards.
+fn must_collect_all_keys(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     let is_ordered = request.sort_order != SortOrder::None as i32;
     descends(request) || has_filters(request) || (is_ordered && !is_by_key)
 }
 
-/// Whether a request filters or sorts by fields that are only known after fetching the changes.
-fn needs_fetched_fields(request: &RangeRequest) -> bool {
+/// Whether a request filters or sorts by a field other than the key. Such fields are known only after the changes are fetched.
+fn filters_or_sorts_after_fetch(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     !request.count_only && (has_filters(request) || !is_by_key)
 }

@@ -1,8 +1,8 @@
 //! An in-memory queue of a group's newest changes (puts and deletions of keys). Watchers, reads and writes to the store all use it.
 //!
 //! The queue has every *unstored* change, which is one that is not yet written to the on-disk store. It also keeps some stored
-//! changes, so that watchers need not read the disk. Each change is queued with its key's previous value. A periodic pass frees
-//! those previous values again.
+//! changes, so that watchers need not read the disk. Each change is queued with its key's previous value, for watchers that
+//! request `prev_kv`. A periodic call of `release_previous_values` frees those values once watchers have had time to send them.
 //!
 //! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
@@ -22,8 +22,10 @@ pub(crate) struct Recent {
     stored_bytes: usize,
     /// The memory of the unstored changes, in bytes.
     unstored_bytes: usize,
-    /// The newest revision in the queue at each of the last two calls of [`Self::release_previous_values`], the earlier call first.
-    newest_at_release: [Revision; 2],
+    /// The changes up to this revision no longer hold their previous values.
+    released_up_to: Revision,
+    /// The newest revision at the last call of [`Self::release_previous_values`]. The next call frees the previous values up to here.
+    next_release_up_to: Revision,
     /// The queue has every change after this revision.
     complete_after: Revision,
 }
@@ -51,7 +53,8 @@ impl Recent {
             stored_count: 0,
             stored_bytes: 0,
             unstored_bytes: 0,
-            newest_at_release: Default::default(),
+            released_up_to: Revision::default(),
+            next_release_up_to: Revision::default(),
             complete_after: Revision {
                 main: revision,
                 sub: u32::MAX,
@@ -79,7 +82,7 @@ impl Recent {
     /// Whether any change may still hold a previous value that [`Self::release_previous_values`] would free.
     pub fn has_previous_values_to_free(&self) -> bool {
         let newest = self.changes.back();
-        newest.is_some_and(|newest| newest.change.revision > self.newest_at_release[0])
+        newest.is_some_and(|newest| newest.change.revision > self.released_up_to)
     }
 
     /// Frees the previous values that watchers no longer need. A background thread calls this periodically. A call frees only values
@@ -89,9 +92,8 @@ impl Recent {
             self.changes
                 .partition_point(|item| item.change.revision <= revision)
         };
-        // The preceding call has freed the values up to the first revision. This call frees those up to the second.
-        let [already_released, now_due] = self.newest_at_release;
-        let (first, end) = (count_up_to(already_released), count_up_to(now_due));
+        let first = count_up_to(self.released_up_to);
+        let end = count_up_to(self.next_release_up_to);
         for (position, item) in (first..).zip(self.changes.range_mut(first..end)) {
             let bytes = item.previous.take().map_or(0, |previous| previous.bytes());
             if position < self.stored_count {
@@ -101,7 +103,8 @@ impl Recent {
             }
         }
         let newest = self.changes.back().map(|newest| newest.change.revision);
-        self.newest_at_release = [now_due, newest.unwrap_or(now_due)];
+        self.released_up_to = self.next_release_up_to;
+        self.next_release_up_to = newest.unwrap_or(self.released_up_to);
     }
 
     /// Returns the change at this revision, if it is in the queue.

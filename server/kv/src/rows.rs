@@ -1,27 +1,26 @@
 //! The format in which a group's state is stored, as rows of a sorted key-value store.
 //!
-//! There are two main kinds of rows, named `revisions` and `settings`. A row of `revisions` holds one *change*: a put or a deletion of
-//! a key. The rows of `settings` hold the other replicated state, such as leases and users. A *long* change, one above 1 KiB, is split
-//! into two rows. The first byte of a row's key gives its kind:
+//! There are two main kinds of rows. A row of `revisions` holds one *change*: a put or a deletion of a key. The rows of `settings` hold
+//! the other replicated state, such as leases and users. The first byte of a row's key says what the row holds:
 //!
 //! ```text
 //! key (big endian: sorted)    value (little endian)
-//! 1, main u64, sub u32, 0     a change: kind u8, previous main u64, sub u32, KeyValue
-//!                             or kind u8 = 3: a long change without its value (`head`)
+//! 1, main u64, sub u32, 0     a change: type u8 (1 put, 2 deletion), previous main u64, previous sub u32, KeyValue
+//!                             or the head of a long change: type u8 = 3, then see `rows/head.rs`
 //! 1, main u64, sub u32, 1     the value of a long change
-//! 2, kind u8, name            a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the group's name,
+//! 2, setting type u8, name    a setting: 1 leases, 2 to 4 users and roles (`auth/rows.rs`), 5 the group's name,
 //!                             6 CORRUPT alarms, 7 the options
-//! 3                           the last logged ages of the leases
-//! 4                           the summary: 1 u8, applied u64, term u64, revision u64, compacted u64,
-//!                             sum of changes u64, sum of settings u64, changes u64, their bytes u64, swept u64
+//! 3                           the time since each lease's last renewal, as last recorded in the Raft log
+//! 4                           the summary: 1 u8, applied u64, term u64, revision u64, compacted u64, sum of changes u64,
+//!                             sum of settings u64, number of changes u64, their bytes u64, swept revision u64
 //! 5                           the bytes of deleted changes, for garbage collection: u64
 //! ```
-//! `main` and `sub` are the two parts of a [`Revision`]. The fields of `Summary` explain the summary row. A lease's *age* is the time
-//! since its last renewal.
+//! - `main` and `sub` are the two parts of a [`Revision`].
+//! - A *long* change, one above 1 KiB, is split into two rows: its value, and a *head* with everything else.
+//! - The fields of `Summary` explain the summary row.
 //!
-//! A group's history has one row for each change, in revision order. Each row points to the previous change of the same key, or
-//! to zero if there is none. A change's own `kind` byte is 1 for a put, and 2 for a deletion (a tombstone). The current state of a key
-//! is not stored separately: `group/load.rs` builds the in-memory index of keys from these rows.
+//! The changes, in revision order, are the group's history. Each points to the previous change of the same key, or to revision zero if
+//! there is none. The current state of a key is not stored separately: `group/load.rs` builds the in-memory index of keys from these rows.
 //!
 //! The functions in this file take and return row keys without their first byte. The submodule `key` adds that byte.
 //!
@@ -43,14 +42,15 @@ pub(crate) mod key;
 
 /// The first byte of an encoded [`GroupState`].
 const STATE_PRESENT: u8 = 1;
-const KIND_PUT: u8 = 1;
-const KIND_TOMBSTONE: u8 = 2;
+/// The first byte of an encoded change.
+const TYPE_PUT: u8 = 1;
+const TYPE_DELETION: u8 = 2;
 
 /// The length of the header that precedes the `KeyValue` in a row of `revisions`.
 pub(crate) const REVISION_HEADER_BYTES: usize = 13;
 /// The length of an encoded [`GroupState`], and its length in the older format without a compacted revision.
-const GROUP_ROW_BYTES: usize = 33;
-const OLD_GROUP_ROW_BYTES: usize = 25;
+const STATE_BYTES: usize = 33;
+const OLD_STATE_BYTES: usize = 25;
 /// The length of a revision that is encoded as a key.
 const REVISION_BYTES: usize = 12;
 
@@ -98,16 +98,17 @@ impl GroupState {
 
     /// Whether `last`, the revision of the newest stored change, is consistent with this state.
     ///
-    /// `last` must be the state's revision, because compaction never removes the newest change. One exception is a group without any
-    /// change. The other is a state imported from an etcd backup whose revision `etcdutl` has raised. That revision has no change, and
-    /// is marked as compacted.
+    /// `last` must be the state's revision, because compaction never removes the newest change. Two states have no change at their
+    /// revision:
+    /// - The state of a group that was never written. Its revision is `FIRST_REVISION`.
+    /// - A state imported from an etcd backup whose revision `etcdutl` has raised. The raised revision is marked as compacted.
     pub fn matches_last_change(self, last: Option<Revision>) -> bool {
         last.is_some_and(|last| last.main == self.revision)
             || self.revision <= self.compacted.max(FIRST_REVISION)
     }
 
     pub fn encode(self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(GROUP_ROW_BYTES);
+        let mut bytes = Vec::with_capacity(STATE_BYTES);
         bytes.put_u8(STATE_PRESENT);
         bytes.put_u64_le(self.applied.0);
         bytes.put_u64_le(self.term.0);
@@ -123,7 +124,7 @@ impl GroupState {
             revision: i64_at(bytes, 17)?,
             compacted: i64_at(bytes, 25).unwrap_or(0),
         };
-        let has_valid_length = matches!(bytes.len(), GROUP_ROW_BYTES | OLD_GROUP_ROW_BYTES);
+        let has_valid_length = matches!(bytes.len(), STATE_BYTES | OLD_STATE_BYTES);
         (bytes[0] == STATE_PRESENT && has_valid_length && state.is_valid()).then_some(state)
     }
 }
@@ -139,12 +140,14 @@ pub(crate) struct Summary {
     pub changes: u64,
     /// The size of the stored changes, in bytes.
     pub bytes: u64,
-    /// The latest compacted revision whose obsolete changes are all deleted.
+    /// How far the *sweep* has come, which deletes the changes that a compaction has made obsolete. This is the latest compacted
+    /// revision whose obsolete changes are all deleted.
     pub swept_revision: i64,
 }
 
 impl Summary {
-    /// Creates an empty summary for [`Self::add`]. `swept_revision` is zero, because imported rows may include obsolete changes.
+    /// Creates the summary for an import of rows, which [`Self::add`] then counts. `swept_revision` is zero, because imported rows may
+    /// include obsolete changes.
     pub fn without_rows(state: GroupState) -> Self {
         Self {
             state,
@@ -173,7 +176,7 @@ impl Summary {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (state, rest) = bytes.split_at_checked(GROUP_ROW_BYTES)?;
+        let (state, rest) = bytes.split_at_checked(STATE_BYTES)?;
         Some(Self {
             state: GroupState::decode(state)?,
             digest: Digest {
@@ -195,7 +198,7 @@ pub(crate) fn checksum(change: &[u8]) -> u32 {
 /// Encodes a row of `revisions`: a change, and the revision of its key's previous change.
 pub(crate) fn encode_change(previous: Revision, kv: &KeyValue) -> Bytes {
     let mut bytes = BytesMut::with_capacity(REVISION_HEADER_BYTES + kv.encoded_len());
-    bytes.put_u8(kind_of(kv));
+    bytes.put_u8(change_type(kv));
     bytes.put_i64_le(previous.main);
     bytes.put_u32_le(previous.sub);
     kv.encode_raw(&mut bytes);
@@ -213,21 +216,21 @@ pub(crate) fn decode_change(bytes: &Bytes) -> Option<(Revision, KeyValue)> {
         return None;
     }
     let kv = KeyValue::decode(bytes.slice(REVISION_HEADER_BYTES..)).ok()?;
-    let is_valid = bytes[0] == kind_of(&kv) && !kv.key.is_empty();
+    let is_valid = bytes[0] == change_type(&kv) && !kv.key.is_empty();
     is_valid.then_some((previous, kv))
 }
 
 /// Returns the encoded `KeyValue` in a row of `revisions`, or `None` if the row is a deletion.
 pub(crate) fn encoded_put(row: &[u8]) -> Option<&[u8]> {
-    (row.first() == Some(&KIND_PUT)).then(|| row.get(REVISION_HEADER_BYTES..))?
+    (row.first() == Some(&TYPE_PUT)).then(|| row.get(REVISION_HEADER_BYTES..))?
 }
 
-/// Returns the kind byte of a change. A put has a version of at least 1.
-fn kind_of(kv: &KeyValue) -> u8 {
+/// Returns the type byte of a change. A deletion has version 0, and a put has a version of at least 1.
+fn change_type(kv: &KeyValue) -> u8 {
     if kv.version == 0 {
-        KIND_TOMBSTONE
+        TYPE_DELETION
     } else {
-        KIND_PUT
+        TYPE_PUT
     }
 }
 
@@ -264,11 +267,12 @@ impl RowKind {
 /// The approximate memory overhead of a row of `settings`, in bytes.
 pub(crate) const SETTING_BYTES: u64 = 128;
 
+// The setting types. The type is the first byte of a setting's key.
 const SETTING_LEASE: u8 = 1;
 const SETTING_NAME: u8 = 5;
-/// The kind of a CORRUPT alarm. The row's key has the member id, and its value is empty.
+/// The type of a CORRUPT alarm. The row's key has the member id, and its value is empty.
 const SETTING_CORRUPT: u8 = 6;
-/// The kind of the options row. Releases before 0.1.2 cannot read this row. It therefore exists only in a group that has applied a
+/// The type of the options row. Releases before 0.1.2 cannot read this row. It therefore exists only in a group that has applied a
 /// command of format 2 (see `command.rs`), which those releases cannot apply either.
 const SETTING_OPTIONS: u8 = 7;
 
@@ -327,8 +331,8 @@ impl Setting {
 
     /// Decodes a row. Returns `None` if it is invalid.
     pub fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
-        let (&kind, name) = key.split_first()?;
-        match kind {
+        let (&setting_type, name) = key.split_first()?;
+        match setting_type {
             SETTING_LEASE => {
                 let id = i64::from_be_bytes(name.try_into().ok()?);
                 let (ttl, renewal_index) = (i64_at(value, 0)?, Index(u64_at(value, 8)?));
@@ -352,7 +356,7 @@ impl Setting {
             SETTING_OPTIONS if name.is_empty() => {
                 GroupOptions::decode(value).ok().map(Self::Options)
             }
-            _ => AuthRow::decode(kind, name, value).map(Self::Auth),
+            _ => AuthRow::decode(setting_type, name, value).map(Self::Auth),
         }
     }
 }
@@ -455,7 +459,7 @@ mod tests {
             compacted: 0,
         };
         let row = state.encode();
-        let old = &row[..OLD_GROUP_ROW_BYTES];
+        let old = &row[..OLD_STATE_BYTES];
         assert_eq!(GroupState::decode(old), Some(state));
     }
 
@@ -478,15 +482,15 @@ mod tests {
             &[][..],
             &[5],
             &[STATE_PRESENT, 1],
-            &[2; GROUP_ROW_BYTES],
-            &[STATE_PRESENT; GROUP_ROW_BYTES - 1],
+            &[2; STATE_BYTES],
+            &[STATE_PRESENT; STATE_BYTES - 1],
         ] {
             assert_eq!(GroupState::decode(bytes), None, "{bytes:?}");
             assert_eq!(decode_change(&Bytes::from_static(bytes)), None, "{bytes:?}");
         }
         // The first row has a kind that contradicts its version. The second has an empty key.
         let mut row = encode_change(Revision::default(), &kv(0, 8)).to_vec();
-        row[0] = KIND_PUT;
+        row[0] = TYPE_PUT;
         assert_eq!(decode_change(&row.into()), None);
         let nameless = encode_change(Revision::default(), &KeyValue::default());
         assert_eq!(decode_change(&nameless), None);

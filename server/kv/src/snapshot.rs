@@ -18,9 +18,11 @@
 //! - The reader detects a truncated stream by its missing `end` record, independently of the enclosing file.
 //! - Neither side holds more than a few rows at once. The reader allocates memory as a row's bytes arrive, not by its stated length.
 //!
-//! The data is verified from end to end. The writer checks its rows against the group's *digest*, which is a sum of the hashes of
-//! its rows. The CRC-32 protects the stream in transit. The receiver sums the rows again, and checks the installed group against
-//! that sum.
+//! The data is verified from end to end:
+//!
+//! 1. The writer checks its rows against the group's *digest*, which is a sum of the hashes of the group's rows.
+//! 2. The CRC-32 protects the stream in transit.
+//! 3. The receiver computes the digest of the rows that arrive, and checks the installed group against it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
@@ -40,6 +42,7 @@ use super::store::View;
 const MAGIC: [u8; 8] = *b"MRKVSNAP";
 /// The version that is written. All earlier versions can be read.
 const VERSION: u32 = 2;
+/// The kind of a row with a key's current state. Only version 1 has such rows, and the reader skips them.
 const KIND_V1_KEY: u8 = 1;
 const KIND_REVISION: u8 = 2;
 const KIND_SETTING: u8 = 3;
@@ -54,28 +57,28 @@ const STEP_BYTES: usize = 64 << 10;
 /// A point-in-time view of a group, which can be written while the group keeps applying entries.
 pub(crate) struct GroupView {
     /// The group's rows in the on-disk store.
-    view: View,
+    stored: View,
     group: GroupId,
     state: GroupState,
     /// The first revision that comes from `unstored` instead of the store.
     first_unstored: Revision,
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
-    /// The changes that a compaction has removed from the in-memory index of keys. `view` or `unstored` may still have them, but the
+    /// The changes that a compaction has removed from the in-memory index of keys. `stored` or `unstored` may still have them, but the
     /// snapshot leaves them out.
     obsolete_changes: Vec<Revision>,
-    /// The expected sum of the hashes of all changes, without those in `obsolete_changes`.
-    sum: Sum,
+    /// The sum of the hashes of all changes, without those in `obsolete_changes`.
+    expected_sum: Sum,
     settings: Rows,
     /// Replacements for stored changes that cannot be read. Only the salvage of a damaged store (`backup/salvage.rs`) sets them.
     substitutes: BTreeMap<Revision, Arc<Change>>,
 }
 
 impl GroupView {
-    /// Captures a group's current state. The caller must hold the group's lock from taking `view` until this call returns.
-    pub fn new(view: View, group: &Group) -> Self {
+    /// Captures a group's current state. The caller must hold the group's lock from taking the view `stored` until this call returns.
+    pub fn new(stored: View, group: &Group) -> Self {
         Self {
-            view,
+            stored,
             group: group.id,
             state: group.state,
             first_unstored: group.first_unstored(),
@@ -85,7 +88,7 @@ impl GroupView {
                 .iter()
                 .map(|change| change.revision)
                 .collect(),
-            sum: group.keys.sum(),
+            expected_sum: group.keys.sum(),
             settings: group.settings.rows().clone(),
             substitutes: BTreeMap::new(),
         }
@@ -93,8 +96,8 @@ impl GroupView {
 
     /// Replaces an unreadable stored change by `change`, which has the same revision. `old_checksum` belongs to the replaced row.
     pub fn substitute(&mut self, change: Arc<Change>, old_checksum: u32) {
-        self.sum -= Sum::of_change(change.revision, old_checksum);
-        self.sum += Sum::of_change(change.revision, checksum(change.row()));
+        self.expected_sum -= Sum::of_change(change.revision, old_checksum);
+        self.expected_sum += Sum::of_change(change.revision, checksum(change.row()));
         self.substitutes.insert(change.revision, change);
     }
 
@@ -108,16 +111,16 @@ impl GroupView {
         &self.settings
     }
 
-    /// Returns the changes from `first` on, including those that compaction has dropped but the store still has.
+    /// Returns the changes from `first` on, including those in `obsolete_changes`.
     pub fn changes(&self, first: Revision) -> impl Iterator<Item = io::Result<Arc<Change>>> {
         // The store keeps a long value apart from the rest of its change, the *head*. `read_whole_change` joins the two.
         let stored = self
-            .view
+            .stored
             .heads_between(first, self.first_unstored)
             .map(|row| {
                 let (revision, head) = row?;
                 let substitute = self.substitutes.get(&revision).cloned();
-                substitute.map_or_else(|| self.view.read_whole_change(revision, head), Ok)
+                substitute.map_or_else(|| self.stored.read_whole_change(revision, head), Ok)
             });
         let unstored = self
             .unstored
@@ -150,7 +153,7 @@ impl GroupView {
                 visit(&revision_key(change.revision), change.row())?;
             }
         }
-        if sum != self.sum {
+        if sum != self.expected_sum {
             return Err(unreadable(StoreError::Mismatch { group: self.group }));
         }
         Ok(())
@@ -239,8 +242,8 @@ fn write_end<W: Write>(
     for count in counts {
         out.write_all(&count.to_le_bytes())?;
     }
-    let sum = out.sum();
-    out.write_all(&sum.to_le_bytes())
+    let crc = out.crc();
+    out.write_all(&crc.to_le_bytes())
 }
 
 fn length(bytes: &[u8]) -> io::Result<u32> {
@@ -260,12 +263,14 @@ pub(crate) struct Reader<'a> {
     state: GroupState,
     /// The kind of the previous row, for checking the order; `None` before the first row.
     previous_kind: Option<RowKind>,
+    /// The key and the value of the current row.
     key: Vec<u8>,
     value: Vec<u8>,
     /// The key of the previous row, for checking the order.
     previous_key: Vec<u8>,
+    /// The number of rows read so far, by kind.
     counts: [u64; RowKind::ALL.len()],
-    /// The number of rows of kind 1 so far; `None` unless the snapshot has version 1.
+    /// The number of `KIND_V1_KEY` rows so far. The field also tells the versions apart: it is `Some` only in version 1.
     v1_key_rows: Option<u64>,
 }
 
@@ -317,7 +322,7 @@ impl<'a> Reader<'a> {
                 (KIND_END, _) => return self.check_end().map(|()| None),
                 _ => return Err(invalid("a kind of row that is not known")),
             }
-            // Only a row of kind 1, from a snapshot of version 1, gets here. It is read and ignored.
+            // Only a `KIND_V1_KEY` row gets here. It is read and ignored.
             self.take_row()?;
         };
         std::mem::swap(&mut self.key, &mut self.previous_key);
@@ -358,7 +363,7 @@ impl<'a> Reader<'a> {
     /// Verifies the row counts and the checksum, and that nothing follows them.
     fn check_end(&mut self) -> io::Result<()> {
         let [revisions, settings] = self.counts;
-        // Version 1 counts the rows of kind 1 first, and has no settings rows.
+        // Version 1 counts its `KIND_V1_KEY` rows first, and has no settings rows.
         let counts = match self.v1_key_rows {
             Some(v1_key_rows) => [v1_key_rows, revisions],
             None => [revisions, settings],
@@ -368,8 +373,8 @@ impl<'a> Reader<'a> {
                 return Err(invalid("rows are missing"));
             }
         }
-        let sum = self.from.sum();
-        if self.from.take_u32()? != sum {
+        let crc = self.from.crc();
+        if self.from.take_u32()? != crc {
             return Err(invalid("the checksum is not right"));
         }
         let from = &mut self.from.inner;
@@ -394,7 +399,7 @@ impl<T> Checksummed<T> {
         Self { inner, hasher }
     }
 
-    fn sum(&self) -> u32 {
+    fn crc(&self) -> u32 {
         self.hasher.clone().finalize()
     }
 }

@@ -35,7 +35,7 @@ use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 pub(crate) use reclaim::Effort;
 use space::Space;
-use tree::{Caches, Tree};
+use tree::{SharedResources, Tree};
 pub(crate) use view::View;
 
 use super::change::Change;
@@ -61,7 +61,7 @@ const GROUPS: &str = "groups";
 /// The trees of a node.
 pub(crate) struct Store {
     dir: PathBuf,
-    caches: Arc<Caches>,
+    shared: Arc<SharedResources>,
     /// The newest generation of each group. Never locked during I/O.
     trees: RwLock<BTreeMap<GroupId, Arc<Tree>>>,
     /// The next generation number. It only rises, so no directory name is reused while an older tree may still be read.
@@ -108,8 +108,11 @@ impl Store {
 
     /// Finds the newest tree of each group, and finishes the deletions that a crash has interrupted.
     ///
-    /// A tree is deleted in two steps. A marker file first makes the deletion durable. The directory then gets the extension `.trash`,
-    /// and is removed.
+    /// A crash can interrupt a deletion after either of its first two steps:
+    ///
+    /// 1. A marker file in the tree's directory makes the deletion durable.
+    /// 2. The directory gets the extension `.trash`.
+    /// 3. The directory is removed.
     fn open_trees(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
         fs::create_dir_all(dir)?;
         let lock = format::lock(dir)?;
@@ -117,7 +120,10 @@ impl Store {
         legacy::remove_downgrade_dir(dir)?;
         let groups = dir.join(GROUPS);
         fs::create_dir_all(&groups)?;
-        let caches = Arc::new(Caches::new(cache_bytes, Device::new(groups.clone())));
+        let shared = Arc::new(SharedResources::new(
+            cache_bytes,
+            Device::new(groups.clone()),
+        ));
         let mut found = BTreeMap::new();
         for entry in fs::read_dir(&groups)? {
             let path = entry?.path();
@@ -127,7 +133,7 @@ impl Store {
                 fs::remove_dir_all(path)?;
             }
         }
-        let newest = found.keys().map(|&(_, generation)| generation).max();
+        let newest_generation = found.keys().map(|&(_, generation)| generation).max();
         let mut trees = BTreeMap::<GroupId, Arc<Tree>>::new();
         // `found` is sorted by group and generation, so each tree supersedes the preceding one of its group. Dropping a tree that is
         // marked as deleted removes its directory.
@@ -135,16 +141,16 @@ impl Store {
             if let Some(older) = trees.remove(&group) {
                 older.mark_deleted()?;
             }
-            let tree = Tree::new(group, path, &caches)?;
+            let tree = Tree::new(group, path, &shared)?;
             if !tree.is_deleted() {
                 trees.insert(group, tree);
             }
         }
         Ok(Self {
             dir: dir.to_owned(),
-            caches,
+            shared,
             trees: RwLock::new(trees),
-            next_generation: AtomicU64::new(newest.map_or(0, |newest| newest + 1)),
+            next_generation: AtomicU64::new(newest_generation.map_or(0, |newest| newest + 1)),
             space: Space::new(dir),
             _lock: lock,
         })
@@ -152,12 +158,12 @@ impl Store {
 
     /// Returns the tracker of the disk's health.
     pub fn device(&self) -> &Device {
-        &self.caches.device
+        &self.shared.device
     }
 
     /// Returns the counter of the syncs of all trees.
     pub fn sync_counter(&self) -> Counter {
-        self.caches.syncs.clone()
+        self.shared.syncs.clone()
     }
 
     fn tree(&self, group: GroupId) -> Option<Arc<Tree>> {
@@ -214,11 +220,11 @@ impl Store {
         let generation = self.next_generation.fetch_add(1, Ordering::Relaxed);
         let dir = self.dir.join(GROUPS).join(tree::name(group, generation));
         fs::create_dir(&dir).map_err(storage_error)?;
-        let tree = Tree::new(group, dir, &self.caches)?;
+        let tree = Tree::new(group, dir, &self.shared)?;
         let older = self.trees.write().insert(group, Arc::clone(&tree));
         // Transient errors are retried here. The older tree has already left `trees`, so a later call could not delete it.
         self.space.retry_transient(|| {
-            self.caches
+            self.shared
                 .sync_dir(&self.dir.join(GROUPS))
                 .map_err(|error| tree.classify_error(storage_error(error)))?;
             older
@@ -240,12 +246,12 @@ impl Store {
 
     /// Whether directories of deleted trees remain for [`Self::empty_trash`] to remove. Never blocks.
     pub fn has_trash(&self) -> bool {
-        self.caches.has_trash()
+        self.shared.has_trash()
     }
 
     /// Removes the directories of deleted trees, where an earlier attempt has failed for lack of file descriptors.
     pub fn empty_trash(&self) {
-        self.caches.empty_trash();
+        self.shared.empty_trash();
     }
 
     /// Closes a group's tree unless it is in use. The next view opens it again.
@@ -255,11 +261,11 @@ impl Store {
         }
     }
 
-    /// Whether [`Self::collect_garbage`] has work for a group, or its tree should be closed. `is_loaded` says whether the group's
-    /// index of keys is in memory; if not, the tree need not stay open. Never blocks.
-    pub fn needs_gc(&self, group: GroupId, is_loaded: bool) -> bool {
+    /// Whether [`Self::collect_garbage`] has work for a group, or its tree should be closed. A tree need not stay open unless its
+    /// group's index of keys is in memory (`is_index_loaded`). Never blocks.
+    pub fn needs_gc(&self, group: GroupId, is_index_loaded: bool) -> bool {
         let tree = self.tree(group);
-        tree.is_some_and(|tree| tree.needs_gc(self.effort(), is_loaded))
+        tree.is_some_and(|tree| tree.needs_gc(self.effort(), is_index_loaded))
     }
 
     /// Deletes the files that views no longer pin, and reclaims the space of deleted rows as far as `effort` allows.
@@ -287,11 +293,11 @@ impl Store {
 
 fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all().map_err(|error| {
-        // Callers retry after a shortage of memory or file descriptors. A failed sync must not be retried, because the second one
-        // could succeed although the first has lost pages. A shortage is therefore converted into a permanent error.
+        // Callers retry after a *shortage* of memory or file descriptors. If a shortage fails the sync itself, a second sync could succeed
+        // although the first has lost pages. The shortage is therefore converted into an error that callers do not retry.
         //
-        // Other I/O errors are safe to retry: a local file system accepts no further writes after it has failed to write a
-        // directory.
+        // Other I/O errors need no conversion. A local file system accepts no further writes after it has failed to write a directory,
+        // so their retry cannot report a false success.
         if is_shortage(&error) {
             return io::Error::other(format!("a sync has failed: {error}"));
         }

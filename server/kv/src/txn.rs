@@ -5,9 +5,12 @@
 //! condition that can refuse a request is checked before the first change. An error after that point means that the replica is
 //! damaged: its in-memory state is discarded and rebuilt.
 //!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request. A group's *index*
-//! is its in-memory map from keys to revisions, which is loaded on demand. The index also keeps deleted keys until a compaction, and a
-//! *live* key is one that is not deleted. A *span* is the key range of a request.
+//! Terms:
+//! - A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
+//! - A group's *key index* (`group.keys`) is its in-memory map from each key's bytes, its *name*, to a `Key`. A `Key` has the revisions,
+//!   the version and the lease, but not the value. The key index is loaded on demand.
+//! - The key index keeps deleted keys until a compaction. A *live* key is one that is not deleted.
+//! - A *span* is the key range of a request.
 
 use std::cmp::Ordering;
 
@@ -30,7 +33,7 @@ use super::rows::{GroupState, Revision};
 use super::span::Span;
 use super::store::Store;
 
-/// A deletion copies this many key names at a time, because it cannot change the index while it iterates over it.
+/// A deletion copies this many key names at a time, because it cannot change the key index while it iterates over it.
 const NAMES_AT_A_TIME: usize = if cfg!(test) { 3 } else { 256 };
 
 /// The context for applying one entry to a group.
@@ -48,9 +51,11 @@ pub(crate) struct Writer<'a> {
     pub budget: ResponseBudget,
 }
 
-/// The branch that a transaction takes, and the paths of the transactions that are nested in that branch.
+/// The *path* through a transaction: the branch that it takes, and the branches that its nested transactions take.
 struct TxnPath {
+    /// Whether all comparisons hold, which selects the branch `success`.
     succeeded: bool,
+    /// The path of each transaction in the selected branch, in order.
     nested: Vec<TxnPath>,
 }
 
@@ -92,9 +97,9 @@ impl Writer<'_> {
         };
     }
 
-    /// Records a change of the key `name`. `write` maps the key's current state, if the key exists, to its new state.
-    fn record(&mut self, name: &[u8], write: impl FnOnce(Option<&Key>) -> KeyValue) {
-        self.group.record(self.next_revision(), name, write);
+    /// Changes the key `name` at the next revision. `new_state` gets the current `Key`, if the key is live, and returns the new state.
+    fn change_key(&mut self, name: &[u8], new_state: impl FnOnce(Option<&Key>) -> KeyValue) {
+        self.group.record(self.next_revision(), name, new_state);
         self.change_count += 1;
     }
 
@@ -121,11 +126,12 @@ impl Writer<'_> {
     /// Executes a put.
     pub fn put(&mut self, request: &PutRequest) -> Result<PutResponse, KvError> {
         self.check_put(request)?;
-        Ok(self.do_put(request)?)
+        Ok(self.execute_put(request)?)
     }
 
     /// Executes a put that has passed [`Self::check_put`].
-    fn do_put(&mut self, request: &PutRequest) -> Result<PutResponse, StoreError> {
+    fn execute_put(&mut self, request: &PutRequest) -> Result<PutResponse, StoreError> {
+        // The key's previous change is fetched only if the request returns or keeps its value.
         let mut old = None;
         if request.prev_kv || request.ignore_value {
             let key = self.group.keys.get(&request.key);
@@ -134,7 +140,7 @@ impl Writer<'_> {
             }
         }
         let new_revision = self.next_revision().main;
-        self.record(&request.key, |live| {
+        self.change_key(&request.key, |live| {
             let kept_lease = live.filter(|_| request.ignore_lease);
             let kept_value = old.as_ref().filter(|_| request.ignore_value);
             KeyValue {
@@ -166,15 +172,15 @@ impl Writer<'_> {
         if request.prev_kv {
             response.prev_kvs = self.previous_values(span)?;
         }
-        let mut next = Some(request.key.clone());
-        while let Some(first) = next {
+        let mut next_name = Some(request.key.clone());
+        while let Some(first) = next_name {
             let mut names = self
                 .group
                 .keys
                 .live(span.starting_at(&first))
                 .map(|(name, _)| Bytes::copy_from_slice(name));
             let to_delete: Vec<Bytes> = names.by_ref().take(NAMES_AT_A_TIME).collect();
-            next = names.next();
+            next_name = names.next();
             drop(names);
             for name in to_delete {
                 self.delete(&name);
@@ -200,10 +206,10 @@ impl Writer<'_> {
         Ok(kvs)
     }
 
-    /// Deletes one existing key.
+    /// Deletes one existing key. A deletion is a change with version 0 and no value.
     pub fn delete(&mut self, key: &Bytes) {
         let new_revision = self.next_revision().main;
-        self.record(key, |_| KeyValue {
+        self.change_key(key, |_| KeyValue {
             key: key.clone(),
             mod_revision: new_revision,
             ..KeyValue::default()
@@ -224,7 +230,7 @@ impl Writer<'_> {
     /// Executes a transaction.
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, KvError> {
         let path = self.choose_path(request)?;
-        self.check(request, &path)?;
+        self.check_path(request, &path)?;
         let mut response = self.execute_path(request, &path)?;
         response.header = Some(self.header());
         Ok(response)
@@ -252,7 +258,7 @@ impl Writer<'_> {
     }
 
     /// Checks the operations on the chosen path, so that none of them is refused after the first change.
-    fn check(&self, request: &TxnRequest, path: &TxnPath) -> Result<(), Refusal> {
+    fn check_path(&self, request: &TxnRequest, path: &TxnPath) -> Result<(), Refusal> {
         let mut nested = path.nested.iter();
         for op in path.branch(request) {
             match &op.request {
@@ -267,7 +273,7 @@ impl Writer<'_> {
                 }
                 Some(Request::RequestTxn(txn)) => {
                     let path = nested.next().expect("one for each");
-                    self.check(txn, path)?;
+                    self.check_path(txn, path)?;
                 }
                 Some(Request::RequestDeleteRange(_)) | None => {} // a deletion cannot be refused here
             }
@@ -291,7 +297,7 @@ impl Writer<'_> {
                     Response::ResponseRange(response)
                 }
                 Some(Request::RequestPut(put)) => {
-                    let mut response = self.do_put(put)?;
+                    let mut response = self.execute_put(put)?;
                     clear_term(&mut response.header);
                     Response::ResponsePut(response)
                 }
@@ -334,12 +340,12 @@ impl Writer<'_> {
     }
 }
 
-/// Whether a comparison needs the values of its keys, which the index does not have.
+/// Whether a comparison needs the values of its keys, which the key index does not have.
 pub(crate) fn compares_value(compare: &Compare) -> bool {
     compare.target == CompareTarget::Value as i32
 }
 
-/// Whether a comparison of a version, a revision or a lease holds for every key of its span. The index alone answers it.
+/// Whether a comparison of a version, a revision or a lease holds for every key of its span. The key index alone answers it.
 /// An empty span is compared as one key whose fields are zero.
 pub(crate) fn metadata_comparison_holds(group: &Group, compare: &Compare) -> bool {
     let mut live = live_keys(group, compare).peekable();
@@ -376,17 +382,19 @@ pub(crate) fn clear_term(header: &mut Option<ResponseHeader>) {
 /// Evaluates a comparison on one key. If the operand's type does not match the target, the operand counts as zero or empty.
 pub(crate) fn compare_key(compare: &Compare, kv: &KeyValue) -> bool {
     use TargetUnion::{CreateRevision, Lease, ModRevision, Value, Version};
-    let wanted = compare.target_union.as_ref();
-    let order = match (CompareTarget::try_from(compare.target), wanted) {
-        (Ok(CompareTarget::Version), Some(Version(wanted))) => kv.version.cmp(wanted),
+    let operand = compare.target_union.as_ref();
+    let order = match (CompareTarget::try_from(compare.target), operand) {
+        (Ok(CompareTarget::Version), Some(Version(operand))) => kv.version.cmp(operand),
         (Ok(CompareTarget::Version), _) => kv.version.cmp(&0),
-        (Ok(CompareTarget::Create), Some(CreateRevision(wanted))) => kv.create_revision.cmp(wanted),
+        (Ok(CompareTarget::Create), Some(CreateRevision(operand))) => {
+            kv.create_revision.cmp(operand)
+        }
         (Ok(CompareTarget::Create), _) => kv.create_revision.cmp(&0),
-        (Ok(CompareTarget::Mod), Some(ModRevision(wanted))) => kv.mod_revision.cmp(wanted),
+        (Ok(CompareTarget::Mod), Some(ModRevision(operand))) => kv.mod_revision.cmp(operand),
         (Ok(CompareTarget::Mod), _) => kv.mod_revision.cmp(&0),
-        (Ok(CompareTarget::Lease), Some(Lease(wanted))) => kv.lease.cmp(wanted),
+        (Ok(CompareTarget::Lease), Some(Lease(operand))) => kv.lease.cmp(operand),
         (Ok(CompareTarget::Lease), _) => kv.lease.cmp(&0),
-        (Ok(CompareTarget::Value), Some(Value(wanted))) => kv.value.cmp(wanted),
+        (Ok(CompareTarget::Value), Some(Value(operand))) => kv.value.cmp(operand),
         (Ok(CompareTarget::Value), _) => kv.value.cmp(&Bytes::new()),
         (Err(_), _) => Ordering::Equal,
     };

@@ -1,9 +1,14 @@
-//! Plans moves that even out the replica counts of the nodes in one cell (a set of nodes that share groups), and then their bytes.
-//! Each node should get its *share*: a part of the load in proportion to its *weight*, which is its disk capacity.
-//! `Planner::round` calls this module after it has planned the more urgent moves.
+//! Plans moves that even out the load of the nodes in one cell (a set of nodes that share groups). `Planner::round` calls this module
+//! after it has planned the more urgent moves.
 //!
-//! Balancing cannot oscillate, because each move lowers the sum of `replicas² / weight` over the nodes. Each exchange of two
-//! groups leaves that sum unchanged, and lowers the corresponding sum over bytes.
+//! Each node should get its *share*: a part of the load in proportion to its *weight*, which is its disk capacity. A node is *uneven*
+//! if its load is too far from its share. Balancing has two stages:
+//!
+//! 1. Single moves even out the numbers of replicas.
+//! 2. *Exchanges* even out the bytes. Two nodes swap a large group for a small one, so their numbers of replicas stay the same.
+//!
+//! Balancing cannot oscillate, because each single move lowers the sum of `replicas² / weight` over the nodes. Each exchange leaves that
+//! sum unchanged, and lowers the corresponding sum over bytes.
 
 use rustc_hash::{FxHashMap, FxHashSet};
 
@@ -18,10 +23,19 @@ use crate::{Move, Planner, Reason};
 /// The ids of groups, each with its size in bytes.
 type Groups = Vec<(u32, u64)>;
 
+/// One node's load, in replicas or in bytes.
+struct NodeLoad {
+    node: u32,
+    load_per_weight: f64,
+    /// The load minus the node's share. It is zero unless the node is uneven.
+    surplus: f64,
+}
+
 impl Planner {
     /// Balances the replica counts, and then the bytes if the counts are even. The planned moves are added to `round`.
     pub(crate) fn balance(&mut self, nodes: &[u32], round: &mut Round) {
-        if self.balance_replicas(nodes, round) {
+        let are_counts_even = self.balance_replicas(nodes, round);
+        if are_counts_even {
             self.balance_bytes(nodes, round);
         }
     }
@@ -56,20 +70,23 @@ impl Planner {
         // The targets that are at their limit of concurrent moves, and the sources that wait for those targets.
         let (mut busy_targets, mut waiting_sources) = (FxHashSet::default(), FxHashSet::default());
         let mut is_even = true;
+        // Each started move changes the loads, so the search then restarts with new pairs.
         'moves: loop {
-            for (from, to) in self.pairs(nodes, &shares) {
+            for (from, to) in self.uneven_pairs(nodes, &shares) {
                 let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
-                // The move must lower the sum of `replicas² / weight`. The sum changes by twice the difference of these two terms.
+                // The move must lower the sum of `replicas² / weight`. It adds `2 * (replicas + 0.5) / weight` at the target, and removes
+                // `2 * (replicas - 0.5) / weight` at the source.
                 let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
-                // A source that waits for a busy target keeps its surplus replicas for that target. It gives none to a balanced node.
+                // A source that waits for a busy target keeps its surplus replicas for that target. Meanwhile it gives replicas only to
+                // uneven nodes.
                 let is_saved_for_busy_target = waiting_sources.contains(&from)
                     && !target.is_uneven[Measure::Replicas as usize];
-                let is_allowed =
+                let zones_allow_move =
                     source.zone == target.zone || shares.may_move_between_zones(source, target);
                 if !improves_balance
                     || is_saved_for_busy_target
-                    || !is_allowed
+                    || !zones_allow_move
                     || exhausted_pairs.contains(&(from, to))
                 {
                     continue;
@@ -107,7 +124,7 @@ impl Planner {
         let mut groups_by_node = FxHashMap::<u32, Groups>::default();
         let mut exhausted_pairs = FxHashSet::default();
         'exchanges: loop {
-            for (from, to) in self.pairs(nodes, &shares) {
+            for (from, to) in self.uneven_pairs(nodes, &shares) {
                 if self.hosts[&from].zone != self.hosts[&to].zone
                     || exhausted_pairs.contains(&(from, to))
                 {
@@ -118,7 +135,7 @@ impl Planner {
                         .entry(node)
                         .or_insert_with(|| self.sorted_groups(node, |bytes| bytes));
                 }
-                if let Some((large, small)) = self.exchange(from, to, &groups_by_node) {
+                if let Some((large, small)) = self.choose_exchange(from, to, &groups_by_node) {
                     self.start_balancing_move(large, from, to, round);
                     self.start_balancing_move(small, to, from, round);
                     continue 'exchanges;
@@ -131,24 +148,26 @@ impl Planner {
 
     /// Chooses two groups to exchange, and returns the larger first. The smaller is the smallest group of `to`. The larger is the
     /// largest group of `from` that narrows the gap between the nodes by enough to justify copying both groups.
-    fn exchange(
+    fn choose_exchange(
         &self,
         from: u32,
         to: u32,
         groups_by_node: &FxHashMap<u32, Groups>,
     ) -> Option<(u32, u32)> {
         let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
-        // The number of bytes whose transfer would give both nodes the same load per weight.
+        // The *gap* is the number of bytes whose transfer would give both nodes the same load per weight.
         let gap = (source.bytes as f64 * target.weight - target.bytes as f64 * source.weight)
             / (source.weight + target.weight);
         let &(small, small_bytes) = groups_by_node[&to]
             .iter()
             .find(|(id, _)| self.may_move(*id, to, from))?;
+        // The large group must have more than twice the size of the small one.
         let larger = groups_by_node[&from]
             .iter()
             .rev()
             .take_while(|(_, bytes)| bytes / 2 > small_bytes);
-        // The exchange transfers the difference of the two sizes. Any transfer below `2 * gap` narrows the gap; 1.5 is a margin.
+        // The exchange transfers the difference of the two sizes. A transfer of `2 * gap` would only reverse the imbalance, so the limit
+        // stays clearly below that.
         let mut fitting = larger.filter(|(_, bytes)| (bytes - small_bytes) as f64 <= gap * 1.5);
         let &(large, large_bytes) = fitting.find(|(id, _)| self.may_move(*id, from, to))?;
         // An exchange that closes less than a thousandth of the gap does not justify the copying.
@@ -159,9 +178,8 @@ impl Planner {
 
     /// Returns the (source, target) pairs in which the source is above its share or the target is below its share. The emptiest
     /// target comes first, paired with the fullest source. Also updates each node's `is_uneven`.
-    fn pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
+    fn uneven_pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
         let measure = shares.measure;
-        // Each element has a node's load per weight, its id, and its load above its share (zero if within the tolerance).
         let mut node_loads = Vec::new();
         for node in nodes {
             let Some(host) = self
@@ -180,28 +198,31 @@ impl Planner {
                 BALANCE_START
             };
             *is_uneven = (load - share).abs() > (share * tolerance).max(measure.min_imbalance());
-            node_loads.push((
-                load / host.weight,
-                *node,
-                if *is_uneven { load - share } else { 0.0 },
-            ));
+            node_loads.push(NodeLoad {
+                node: *node,
+                load_per_weight: load / host.weight,
+                surplus: if *is_uneven { load - share } else { 0.0 },
+            });
         }
-        node_loads.sort_unstable_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1)));
+        node_loads.sort_unstable_by(|a, b| {
+            let by_load = a.load_per_weight.total_cmp(&b.load_per_weight);
+            by_load.then(a.node.cmp(&b.node))
+        });
         let mut pairs = Vec::new();
-        for (position, &(_, to, target_surplus)) in node_loads.iter().enumerate() {
+        for (position, target) in node_loads.iter().enumerate() {
             let sources = node_loads[position + 1..]
                 .iter()
                 .rev()
-                .filter(|(.., surplus)| *surplus > 0.0 || target_surplus < 0.0);
-            pairs.extend(sources.map(|(_, from, _)| (*from, to)));
+                .filter(|source| source.surplus > 0.0 || target.surplus < 0.0);
+            pairs.extend(sources.map(|source| (source.node, target.node)));
         }
         pairs
     }
 
-    /// Returns a node's movable groups, sorted by `key(size)`. Ties are broken pseudo-randomly, so a constant key shuffles them.
-    fn sorted_groups(&self, node: u32, key: fn(u64) -> u64) -> Groups {
+    /// Returns a node's movable groups, sorted by `sort_key(bytes)`. Ties are broken pseudo-randomly, so a constant key shuffles them.
+    fn sorted_groups(&self, node: u32, sort_key: fn(u64) -> u64) -> Groups {
         let mut groups = self.movable_groups(node);
-        groups.sort_unstable_by_key(|(id, bytes)| (key(*bytes), tie_breaker(*id, !node)));
+        groups.sort_unstable_by_key(|(id, bytes)| (sort_key(*bytes), tie_breaker(*id, !node)));
         groups
     }
 

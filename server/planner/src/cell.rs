@@ -5,6 +5,10 @@
 //!
 //! A node does not count towards a mass failure if it is empty, in maintenance or retired. It also does not count if an operator
 //! has confirmed its failure, or if a newer node has taken its address.
+//!
+//! A `Host` is the planner's record of a node. Its field `voters` is the number of replicas that the node has now, and `replicas` is the
+//! number after the current moves. A node's `wish` is the state that the operator has requested for it. A node is *staying* if it
+//! keeps its replicas: it is in maintenance, or it is active and not dead. A *round* is one run of the planner.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +21,15 @@ const EXPECTED_ZONES: usize = 3;
 impl Planner {
     /// Returns the cell for a new node.
     ///
-    /// A node that replaces a `predecessor` (an earlier node at its address) gets that node's cell, even if the cell is full. Any
-    /// other node prefers a cell in which a node is dead or leaving, and then the first cell in which its zone has fewer nodes than
-    /// the zone's quota. A cluster with only one cell fills that cell regardless of the quota. If no cell fits, the result is an
-    /// unused cell id.
+    /// The first rule that applies decides:
+    ///
+    /// 1. A node that replaces a `predecessor` (an earlier node at its address) gets that node's cell, even if the cell is full.
+    /// 2. The node joins a cell in which it can succeed a dead or leaving node.
+    /// 3. The node joins the first cell in which its zone has fewer nodes than the zone's quota. A cluster with only one cell fills that
+    ///    cell regardless of the quota.
+    /// 4. The node gets an unused cell id.
+    ///
+    /// Rules 2 and 3 skip full cells.
     pub fn cell_for(&self, zone: &str, predecessor: Option<u32>) -> u32 {
         if let Some(cell) = predecessor.and_then(|node| self.hosts.get(&node)?.cell()) {
             return cell;
@@ -34,12 +43,11 @@ impl Planner {
         let cells_with_space = self.cells.iter().filter(|(_, cell)| cell.size < CELL_NODES);
         let ranked = cells_with_space.filter_map(|(id, cell)| {
             let hosts = || self.hosts_of(cell).map(|(_, host)| host);
-            // `host.voters` is the number of replicas on a node. A departing node with replicas needs a successor most.
             let departing = || hosts().filter(|host| !host.is_staying());
             let zone_peers = hosts()
                 .filter(|host| host.is_staying() && host.node.zone == zone)
                 .count();
-            // The reasons to choose this cell, the strongest first.
+            // The reasons to choose this cell, the strongest first. A departing node that still has replicas needs a successor most.
             let preferences = [
                 departing().any(|host| host.voters > 0 && host.node.zone == zone),
                 departing().any(|host| host.voters > 0),
@@ -47,7 +55,8 @@ impl Planner {
                 zone_peers < zone_quota && departing().next().is_some(),
                 zone_peers < zone_quota || self.cells.len() == 1,
             ];
-            Some((preferences.iter().position(|is_met| *is_met)?, *id))
+            let rank = preferences.iter().position(|is_met| *is_met)?;
+            Some((rank, *id))
         });
         let unused_id = || {
             (0..u32::MAX)
@@ -104,8 +113,10 @@ impl Planner {
             .hosts_of(&cell)
             .map(|(_, host)| host.node.capacity_bytes)
             .filter(|bytes| *bytes > 0);
+        // A node whose capacity is unknown (zero) gets the mean of the known capacities as its weight.
         let known_count = capacities.clone().count().max(1);
-        let mean = capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known_count as f64;
+        let mean_capacity =
+            capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known_count as f64;
         let mut receivers = BTreeMap::new();
         (cell.size, cell.replicas, cell.weight) = (0, 0, 0.0);
         for node in &cell.nodes {
@@ -114,7 +125,11 @@ impl Planner {
                 .get_mut(node)
                 .expect("a cell lists described nodes");
             let capacity = host.node.capacity_bytes;
-            host.weight = if capacity > 0 { capacity as f64 } else { mean };
+            host.weight = if capacity > 0 {
+                capacity as f64
+            } else {
+                mean_capacity
+            };
             cell.size += usize::from(host.node.wish != Wish::Retired);
             cell.replicas += host.replicas;
             if host.is_staying() {
@@ -135,11 +150,11 @@ impl Planner {
     pub(crate) fn refresh_guard(&mut self, id: u32) {
         let cell = &self.cells[&id];
         // `Health` is ordered by severity: a node is first `Late`, then `Silent`, and finally `Dead`.
-        let is_mass_failure = |health| {
+        let is_mass_failure = |min_severity| {
             let failed = self.hosts_of(cell).filter(|(_, host)| {
                 let is_expected_down = host.node.is_confirmed_down
                     || matches!(host.node.wish, Wish::Maintenance | Wish::Retired);
-                host.node.health >= health && host.voters > 0 && !is_expected_down
+                host.node.health >= min_severity && host.voters > 0 && !is_expected_down
             });
             let failed = failed.count();
             failed >= 2 && failed * 4 > cell.size
@@ -174,7 +189,7 @@ pub(crate) struct Cell {
     pub guard: Guard,
     /// Whether a node's load has changed since the last round.
     pub has_load_changed: bool,
-    /// Whether a node's description has changed since the last round, so that any group of the cell may need a move.
+    /// Whether the next round must examine all groups of the cell, because a node's description or the guard has changed.
     pub is_stale: bool,
 }
 
@@ -185,7 +200,8 @@ impl Cell {
     }
 }
 
-/// Whether a cell has a mass failure. Moves start only in the state `Clear`, except for the groups named at the top of this file.
+/// Whether a cell has a mass failure. Moves start only in the state `Clear`. The cluster's metadata group is exempt, and so are the
+/// groups that a restore from a backup waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum Guard {
     #[default]

@@ -2,7 +2,11 @@
 //!
 //! The nodes are divided into *cells*, and a group keeps its replicas within one cell. Each node of that cell that could take the
 //! replica is rated in an [`Offer`]. The best offer wins if its node has a free *slot*, which is capacity for one more concurrent
-//! move. An *essential* group, such as the cluster's metadata group, may use any cell and needs no slot.
+//! move. The group's leader, which sends the snapshot, needs a free slot too. An *essential* group, such as the cluster's metadata
+//! group, may use any cell and needs no slot.
+//!
+//! A `Host` is the planner's record of a node. A disk's *fill* is its used fraction. `FreeSpace` rates a disk, from worst to best, as
+//! `None`, `Reserve` (only for urgent moves), `Tight` (not for balancing) or `Ample`.
 
 use std::cmp::Ordering;
 
@@ -37,21 +41,23 @@ impl Planner {
         from: Option<u32>,
         nodes: &[u32],
     ) -> impl Iterator<Item = Offer> {
-        let zones = self.zones_without(group, from);
+        let other_voters_zones = self.zones_without(group, from);
         let lowest_fill = std::cell::LazyCell::new(move || self.lowest_fill(group, nodes));
         nodes.iter().filter_map(move |node| {
             let host = &self.hosts[node];
             (host.accepts_replicas() && self.may_join(group, from, *node)).then(|| {
                 let tie_breaker = tie_breaker(id, *node);
+                let jittered_replicas = host.replicas + jitter(host.replicas, tie_breaker);
                 Offer {
                     node: *node,
                     has_failed: self.has_failed(id, *node),
                     free_space: host.free_space(group.bytes, || *lowest_fill),
-                    zone_peers: zones.iter().filter(|zone| **zone == host.zone).count(),
+                    zone_peers: other_voters_zones
+                        .iter()
+                        .filter(|zone| **zone == host.zone)
+                        .count(),
                     // Half of the new replica is counted, which gives the mean of the load before and after the move.
-                    relative_load: ((host.replicas + jitter(host.replicas, tie_breaker)) as f64
-                        + 0.5)
-                        / host.weight,
+                    relative_load: (jittered_replicas as f64 + 0.5) / host.weight,
                     tie_breaker,
                 }
             })
@@ -66,7 +72,8 @@ impl Planner {
         search: &Search,
         reserved: &[u32],
     ) -> Choice {
-        // An urgent move replaces a lost voter, or corrects the number of voters. It accepts a fuller disk than other moves.
+        // `Reason` is ordered by urgency. The urgent reasons are `Heal`, which replaces a lost voter, and `Resize`, which corrects the
+        // number of voters. An urgent move accepts a fuller disk than other moves.
         let is_urgent = search.reason <= Reason::Resize;
         let min_space = if is_urgent {
             FreeSpace::Reserve
@@ -90,17 +97,13 @@ impl Planner {
         if group.is_essential {
             return Choice::Node(best.node);
         }
-        if self.sending_slots(
-            id,
-            group,
-            search.from.filter(|_| search.reason == Reason::Heal),
-        ) == 0
-        {
+        let lost_voter = search.from.filter(|_| search.reason == Reason::Heal);
+        if self.sending_slots(id, group, lost_voter) == 0 {
             return Choice::Busy(None);
         }
-        // A group waits for a busy node rather than accept a node of worse `rank`, such as one in a more crowded zone.
-        // Only an urgent move accepts a node whose load exceeds
-        // the best node's by more than the balancing tolerance, `BALANCE_END`.
+        // If the best node is busy, another node may take its place. That node must have the same `rank`: the group waits rather than
+        // accept, for example, a more crowded zone. Unless the move is urgent, the node's load may also exceed the best node's only by
+        // the balancing tolerance, `BALANCE_END`.
         let available = offers.into_iter().filter(|offer| {
             offer.rank() == best.rank()
                 && (is_urgent || offer.relative_load <= best.relative_load * (1.0 + BALANCE_END))
@@ -114,14 +117,9 @@ impl Planner {
             })
     }
 
-    /// Returns how many more snapshots the group's leader may send. `replaced_voter` is a lost voter, which cannot be the leader.
-    pub(crate) fn sending_slots(
-        &self,
-        id: u32,
-        group: &Group,
-        replaced_voter: Option<u32>,
-    ) -> usize {
-        let leader = leader(id, group, replaced_voter).map(|leader| &self.hosts[&leader]);
+    /// Returns how many more snapshots the group's leader may send. The planner assumes that `lost_voter` is not the leader.
+    pub(crate) fn sending_slots(&self, id: u32, group: &Group, lost_voter: Option<u32>) -> usize {
+        let leader = leader(id, group, lost_voter).map(|leader| &self.hosts[&leader]);
         SENDING_MOVES.saturating_sub(
             leader
                 .filter(|host| host.is_live())
@@ -212,7 +210,8 @@ pub(crate) struct Offer {
 }
 
 impl Offer {
-    /// Returns the criteria that outrank a node's load, the most important first. Lower values are better.
+    /// Returns the criteria that outrank a node's load, the most important first. The tuple is only compared, and lower values are
+    /// better, so `false` beats `true`.
     fn rank(&self) -> (bool, bool, usize, bool) {
         (
             self.has_failed,
@@ -243,8 +242,11 @@ pub(crate) fn tie_breaker(group: u32, node: u32) -> u64 {
 
 /// Returns a pseudo-random number to add to `load`, a node's number of replicas. It is at most 2 % of `load`, and at most 7.
 ///
-/// Nodes of unequal capacity rarely tie, so the tie breaker has little effect on them. Without jitter they would be chosen in a
-/// fixed cycle. That cycle would correlate with the group ids, which determine the voter that should lead each group.
+/// The jitter spreads the leaders. Without it:
+///
+/// 1. Nodes of unequal capacity rarely tie, so the tie breaker has little effect on them.
+/// 2. Consecutive groups get those nodes in a fixed cycle, so a group's voters correlate with its id.
+/// 3. The id also determines which voter should lead the group, so the leaders are spread unevenly.
 pub(crate) fn jitter(load: usize, tie_breaker: u64) -> usize {
     usize::from(tie_breaker.to_le_bytes()[0]) % (load / 50 + 1).min(8)
 }

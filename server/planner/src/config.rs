@@ -2,6 +2,8 @@
 //!
 //! The planner *balances* the load, so that each node has its *share*: a part in proportion to its disk capacity. It also moves
 //! replicas off a disk that is too full, which is called *relief*. A disk's *fill* is the used fraction of its capacity.
+//!
+//! A group's *preferred leader* is the voter that should lead it. That voter follows from the group's id and its set of voters.
 
 /// The maximum number of concurrent moves to one node.
 pub const RECEIVING_MOVES: usize = 32;
@@ -24,28 +26,29 @@ pub(crate) const EQUALLY_FULL: f64 = 0.02;
 pub(crate) const NEGLIGIBLE_FILL: f64 = 0.01;
 /// The minimum free space that a move leaves on a disk above [`MAX_FILL`].
 pub(crate) const RESERVE_BYTES: f64 = (1u64 << 30) as f64;
-/// A change of a disk's use is ignored up to this size, or up to a thousandth of the disk if that is less.
+/// A change in a disk's used bytes is ignored up to this size, or up to a thousandth of the disk if that is less.
 pub(crate) const DISK_NOISE_BYTES: u64 = 128 << 20;
 
 /// Balancing starts when a node's load differs from its share by this fraction.
 pub(crate) const BALANCE_START: f64 = 0.1;
 /// Balancing ends when a node's load is within this fraction of its share.
 pub(crate) const BALANCE_END: f64 = 0.05;
-/// A node within this many replicas of its share counts as balanced. The value is one, less a margin for rounding.
+/// A node within this many replicas of its share counts as balanced, whatever the fractions above say. The value is just below one, so
+/// that a difference of one whole replica exceeds it despite rounding errors.
 pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
-/// A node within this many bytes of its share counts as balanced.
+/// A node within this many bytes of its share counts as balanced, whatever the fractions above say.
 pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
 /// The maximum number of voter sets that are tried for a new group, to find a set whose preferred leader leads few groups.
-/// The *preferred leader* is the voter that should lead the group. It follows from the group's id and its voters.
 pub(crate) const LEADER_ATTEMPTS: u32 = 4;
 /// A node may exceed its share of leaders by this fraction, and still become the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
-/// Balancing divides only groups with at most this many voters among the availability zones. The replicas of a larger group count
-/// as a fixed load of their zones.
+/// The size limit, in voters, for the groups whose replicas are redistributed when the shares of the availability zones are
+/// calculated. A replica of a larger group counts towards the share of the zone that it is in.
 pub(crate) const MAX_SHARED_VOTERS: usize = 9;
-/// The maximum number of earlier nodes at a node's address that are checked, so that no group gets two voters at one address.
+/// The maximum number of a node's *predecessors*, the earlier nodes at its address, that are checked. The check keeps a group from
+/// getting two voters at one address.
 pub(crate) const MAX_PREDECESSORS: usize = 16;
-/// The maximum number of planner rounds that are simulated to preview the moves, in addition to [`PLAN_ROUNDS_PER_GROUP`].
+/// A preview of the moves (`Planner::plan`) simulates at most this many planner rounds, plus [`PLAN_ROUNDS_PER_GROUP`] for each group.
 pub(crate) const PLAN_ROUNDS: usize = 100;
 /// The further rounds that a preview may take for each group, because large groups move one at a time.
 pub(crate) const PLAN_ROUNDS_PER_GROUP: usize = 16;

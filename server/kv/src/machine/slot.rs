@@ -5,7 +5,8 @@
 //! the state calls [`Slot::refresh_copies`] before it releases the lock.
 //!
 //! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
-//! in-memory map from keys to revisions, which is loaded on demand.
+//! in-memory map from keys to revisions, which is loaded on demand. A *consistency check* compares the group's checksums among its
+//! members. A member whose state differs gets etcd's CORRUPT alarm.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -46,7 +47,7 @@ impl Memory {
         }
     }
 
-    /// Returns the group even if deferred entries are still waiting.
+    /// Returns the group, with or without its index. Its state is stale if deferred entries are still waiting.
     pub fn opened_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
@@ -95,19 +96,19 @@ pub(super) struct Slot {
     pub is_thrashing: AtomicBool,
     /// The time before which failed background work on the group is not retried.
     pub paused_until: Mutex<Instant>,
-    /// The bytes that count towards the group's quota.
+    /// The size of the group's data, as its quota counts it.
     pub bytes: AtomicU64,
     /// An upper bound for the number of the group's keys.
     pub keys: AtomicU64,
     /// The memory of the group's unstored changes.
     pub unstored_bytes: AtomicUsize,
-    /// The memory of the loaded index, and of the stored changes that are kept for watchers.
+    /// The memory that unloading the index would free: the index, and the stored changes that are kept for watchers.
     pub index_bytes: AtomicUsize,
-    /// The memory that the index and the leases take now.
+    /// The group's current *footprint*: the memory of its leases, and of its index if that is in memory.
     pub resident_bytes: AtomicU64,
-    /// The memory that the index and the leases take when the index is loaded. The value is kept after the index is unloaded.
+    /// The footprint with the index loaded. The value is kept after the index is unloaded, so it predicts the next load.
     pub loaded_bytes: AtomicU64,
-    /// Whether `resident_bytes` measures an index that is still being built.
+    /// Whether the index is being built. `resident_bytes` is then the size of the part that is built so far.
     pub is_building: AtomicBool,
     /// Whether the group has cached values that can be evicted.
     pub has_cached_values: AtomicBool,
@@ -115,24 +116,23 @@ pub(super) struct Slot {
     pub is_auth_disabled: AtomicBool,
     /// The key that signs the group's tokens, if authentication is enabled.
     pub token_key: Mutex<Option<TokenKey>>,
-    /// Whether etcd's CORRUPT alarm is raised for this member.
-    pub is_corrupt: AtomicBool,
-    /// Whether the state has changed since the last consistency check, which compares it with the other members' states.
+    /// Whether the state has changed since the last consistency check, or has had no check yet.
     pub needs_comparison: AtomicBool,
-    /// Whether the state has had no consistency check since it was read from the store or a snapshot.
+    /// Whether the state has had no consistency check since it was read from the store or a snapshot. This implies `needs_comparison`.
     pub is_unverified: AtomicBool,
-    /// Whether any member has the CORRUPT alarm.
+    /// Whether this member has the CORRUPT alarm.
+    pub is_corrupt: AtomicBool,
+    /// Whether any member of the group, including this one, has the CORRUPT alarm.
     pub has_alarm: AtomicBool,
-    /// Whether a client has raised an alarm that blocks the group's puts.
+    /// Whether a client has raised an alarm through etcd's `Alarm` call. Such an alarm blocks the group's puts.
     pub has_client_alarm: AtomicBool,
-    /// This node's member id.
-    member: u64,
+    own_member_id: u64,
     /// The sum of `unstored_bytes` over all slots.
     all_unstored_bytes: Arc<AtomicUsize>,
 }
 
 impl Slot {
-    pub fn new(member: u64, all_unstored_bytes: Arc<AtomicUsize>) -> Self {
+    pub fn new(own_member_id: u64, all_unstored_bytes: Arc<AtomicUsize>) -> Self {
         Self {
             memory: RwLock::new(Memory::Absent),
             deferred: Mutex::default(),
@@ -156,12 +156,12 @@ impl Slot {
             has_cached_values: AtomicBool::new(false),
             is_auth_disabled: AtomicBool::new(false),
             token_key: Mutex::default(),
-            is_corrupt: AtomicBool::new(false),
             needs_comparison: AtomicBool::new(false),
             is_unverified: AtomicBool::new(false),
+            is_corrupt: AtomicBool::new(false),
             has_alarm: AtomicBool::new(false),
             has_client_alarm: AtomicBool::new(false),
-            member,
+            own_member_id,
             all_unstored_bytes,
         }
     }
@@ -185,20 +185,20 @@ impl Slot {
     /// Updates the fields that are copies from `memory`. The caller holds the write lock of `memory`.
     pub fn refresh_copies(&self, memory: &Memory) {
         let group = memory.opened_group();
-        let loaded = group.filter(|_| matches!(memory, Memory::Loaded(_)));
-        let set = |flag: &AtomicBool, predicate: &dyn Fn(&Group) -> bool| {
+        let group_with_index = group.filter(|_| matches!(memory, Memory::Loaded(_)));
+        let copy_flag = |flag: &AtomicBool, predicate: &dyn Fn(&Group) -> bool| {
             flag.store(group.is_some_and(predicate), Ordering::Relaxed);
         };
-        set(&self.is_unverified, &Group::is_unverified);
-        set(&self.needs_comparison, &Group::needs_comparison);
-        set(&self.has_cached_values, &Group::has_cached_values);
-        set(&self.has_alarm, &|group| !group.corrupt_members.is_empty());
-        set(&self.has_client_alarm, &|group| {
+        copy_flag(&self.is_unverified, &Group::is_unverified);
+        copy_flag(&self.needs_comparison, &Group::needs_comparison);
+        copy_flag(&self.has_cached_values, &Group::has_cached_values);
+        copy_flag(&self.has_alarm, &|group| !group.corrupt_members.is_empty());
+        copy_flag(&self.has_client_alarm, &|group| {
             let mut alarms = group.options.alarms.iter();
             alarms.any(|alarm| alarm.alarm() != AlarmType::None)
         });
-        set(&self.is_corrupt, &|group| {
-            group.corrupt_members.contains(&self.member)
+        copy_flag(&self.is_corrupt, &|group| {
+            group.corrupt_members.contains(&self.own_member_id)
         });
         // A loading group does not count, because a deferred entry may enable authentication.
         let is_auth_disabled = memory
@@ -207,14 +207,15 @@ impl Slot {
         self.is_auth_disabled
             .store(is_auth_disabled, Ordering::Relaxed);
         *self.token_key.lock() = group.and_then(|group| group.auth.token_key());
-        self.is_loaded.store(loaded.is_some(), Ordering::Release);
+        self.is_loaded
+            .store(group_with_index.is_some(), Ordering::Release);
         self.bytes
             .store(group.map_or(0, Group::bytes), Ordering::Relaxed);
         // Without the index, the number of retained changes serves as the upper bound for the number of keys.
         let changes = group.map_or(0, |group| group.keys.changes());
-        let keys = loaded.map_or(changes, |group| group.keys.count());
+        let keys = group_with_index.map_or(changes, |group| group.keys.count());
         self.keys.store(keys, Ordering::Relaxed);
-        let index_bytes = loaded.map_or(0, |group| {
+        let index_bytes = group_with_index.map_or(0, |group| {
             group.keys.memory_bytes() + group.recent.stored_bytes()
         });
         self.index_bytes.store(index_bytes, Ordering::Relaxed);
@@ -226,19 +227,19 @@ impl Slot {
             .fetch_add(unstored.wrapping_sub(old_unstored), Ordering::Relaxed);
     }
 
-    /// Updates `resident_bytes` and `loaded_bytes`.
+    /// Updates both footprints, `resident_bytes` and `loaded_bytes`.
     fn refresh_footprint(&self, memory: &Memory) {
-        let leases = memory
+        let lease_bytes = memory
             .opened_group()
             .map_or(0, |group| group.leases.memory_bytes());
         let (resident, loaded) = match memory {
             Memory::Loaded(group) => {
-                let bytes = leases + group.keys.memory_bytes() as u64;
+                let bytes = lease_bytes + group.keys.memory_bytes() as u64;
                 (bytes, bytes)
             }
             Memory::Idle(_) | Memory::Loading(_) => (
-                leases,
-                leases.max(self.loaded_bytes.load(Ordering::Relaxed)),
+                lease_bytes,
+                lease_bytes.max(self.loaded_bytes.load(Ordering::Relaxed)),
             ),
             Memory::Absent | Memory::Discarded | Memory::Damaged => (0, 0),
         };

@@ -1,6 +1,7 @@
 //! Decides whether an I/O error means a failing disk, or damage in one group's files.
 //!
-//! A damaged replica discards its state, and is rebuilt from another member. A single I/O error must therefore not count as damage:
+//! A damaged replica discards its state, and is rebuilt from another member. A single I/O error must therefore not count as damage.
+//! Otherwise:
 //!
 //! 1. Shared storage fails for a moment.
 //! 2. All replicas discard their states.
@@ -11,7 +12,8 @@
 //! persist and another member leads that group, the local replica is damaged.
 //!
 //! The condition about the leader protects a group's last copy. If only one replica still has the state, that replica is the leader, so
-//! it sees no other leader. `docs/internals/store.md#a-failing-disk` lists all outcomes.
+//! it sees no other leader. Without another leader, errors count as damage only after 120 s instead of 10 s, and the node meanwhile
+//! tries to transfer the leadership. `docs/internals/store.md#a-failing-disk` lists all outcomes.
 //!
 //! The node also *polls* the reads in progress every 200 ms, to detect a disk that hangs without an error.
 
@@ -32,13 +34,13 @@ use crate::error::{StoreError, is_device_failure};
 
 /// How long a group's files must keep failing on a working device before they count as damaged.
 const DAMAGE_DELAY: Duration = Duration::from_secs(10);
-/// The delay that applies instead of [`DAMAGE_DELAY`] if no other member leads the group. It is finite because the replica
-/// retries its failing reads while it applies entries, which blocks other groups.
+/// The time after which a group's errors count as damage even if no other member leads the group. The wait must end, because the
+/// replica retries its failing reads while it applies entries, which blocks other groups.
 const DAMAGE_DELAY_WITHOUT_OTHER_LEADER: Duration = Duration::from_secs(120);
 /// Two errors that are at least this far apart are unrelated.
 const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
 /// The device is slow if this many of the last 16 polls found a read that was already open at the previous poll.
-const SLOW_POLLS: u32 = 5;
+const SLOW_POLL_THRESHOLD: u32 = 5;
 /// A probe fails if its read takes this long.
 const SLOW_READ: Duration = Duration::from_millis(200);
 
@@ -50,11 +52,13 @@ pub(crate) struct Device {
     is_failing: AtomicBool,
     /// The groups that have had I/O errors. A failed probe clears the map, because the disk then explains those errors.
     suspects: Mutex<BTreeMap<GroupId, Suspect>>,
-    /// The number of reads in progress, for each of two alternating rounds. A poll starts the next round once all reads of the
-    /// previous one have ended. This finds a stalled read without a timestamp for each read.
+    /// Two counters of reads in progress, which find a stalled read without a timestamp for each read.
+    ///
+    /// New reads use the active counter, while the other one drains. A poll swaps the two if the draining counter is zero. If it is
+    /// not zero, a read has stayed open since an earlier poll.
     open_reads: [AtomicUsize; 2],
-    /// The position in `open_reads` at which new reads are counted: 0 or 1.
-    round: AtomicUsize,
+    /// The position in `open_reads` of the active counter: 0 or 1.
+    active_counter: AtomicUsize,
     /// One bit for each of the last 16 polls, set if that poll found a stalled read.
     slow_polls: AtomicU16,
 }
@@ -65,14 +69,16 @@ struct Suspect {
     last_error: Instant,
     /// The other member that leads the group, if any.
     other_leader: Option<NodeId>,
-    /// The time from which [`DAMAGE_DELAY`] is measured.
+    /// The time from which [`DAMAGE_DELAY`] is measured: the first error, the last change of leader, or the last request for a transfer.
     delay_started_at: Instant,
-    /// Whether the last poll found that no other member leads the group. It is false until the first poll, so the shorter delay applies
-    /// while the node starts. A starting node discards no state.
-    has_no_other_leader: bool,
+    /// Whether `record_leaders` last found that no other member leads the group.
+    ///
+    /// This differs from `other_leader.is_none()` only before that function first sees the suspect. A starting node does not call it
+    /// yet, so the shorter `DAMAGE_DELAY` applies there. That is safe, because a starting node discards no state.
+    is_known_to_lack_other_leader: bool,
 }
 
-/// A read in progress.
+/// A read in progress. The field is the counter in `Device::open_reads` that includes the read.
 pub(super) struct ReadGuard<'a>(&'a AtomicUsize);
 
 impl Drop for ReadGuard<'_> {
@@ -96,20 +102,20 @@ impl Device {
 
     /// Counts a read as in progress until the guard is dropped.
     pub(super) fn begin_read(&self) -> ReadGuard<'_> {
-        let open = &self.open_reads[self.round.load(Relaxed)];
+        let open = &self.open_reads[self.active_counter.load(Relaxed)];
         open.fetch_add(1, Relaxed);
         ReadGuard(open)
     }
 
     /// Checks whether a read has stayed open since the previous poll. Never waits.
     pub fn poll(&self) {
-        let previous_round = 1 - self.round.load(Relaxed);
-        let is_stalled = self.open_reads[previous_round].load(Relaxed) > 0;
+        let draining_counter = 1 - self.active_counter.load(Relaxed);
+        let is_stalled = self.open_reads[draining_counter].load(Relaxed) > 0;
         if !is_stalled {
-            self.round.store(previous_round, Relaxed);
+            self.active_counter.store(draining_counter, Relaxed);
         }
-        let polls = (self.slow_polls.load(Relaxed) << 1) | u16::from(is_stalled);
-        self.slow_polls.store(polls, Relaxed);
+        let slow_polls = (self.slow_polls.load(Relaxed) << 1) | u16::from(is_stalled);
+        self.slow_polls.store(slow_polls, Relaxed);
         self.is_failing.fetch_or(self.is_slow(), Relaxed);
     }
 
@@ -123,10 +129,11 @@ impl Device {
         let mut overdue = Vec::new();
         for (&group, suspect) in self.suspects.lock().iter_mut() {
             let (leader, previous_leader) = (other_leader(group), suspect.other_leader);
-            suspect.has_no_other_leader = leader.is_none();
-            let is_overdue = suspect.has_no_other_leader
+            suspect.is_known_to_lack_other_leader = leader.is_none();
+            let is_overdue = suspect.is_known_to_lack_other_leader
                 && suspect.last_error >= suspect.delay_started_at + DAMAGE_DELAY;
-            // The delay restarts with each new leader. It also restarts when it has expired, which spaces out the transfers.
+            // The delay restarts with each new leader. It also restarts for an overdue group, so that the group's leadership transfer is
+            // requested only once per delay.
             if leader != previous_leader || is_overdue {
                 suspect.other_leader = leader;
                 suspect.delay_started_at = now;
@@ -139,10 +146,10 @@ impl Device {
     }
 
     fn is_slow(&self) -> bool {
-        self.slow_polls.load(Relaxed).count_ones() >= SLOW_POLLS
+        self.slow_polls.load(Relaxed).count_ones() >= SLOW_POLL_THRESHOLD
     }
 
-    /// Probes a failing device to detect its recovery. No client request reaches such a device, so nothing else would show that it works.
+    /// Probes a failing device to detect its recovery. No client request reaches such a device, so only a probe can show that it works.
     pub fn probe_for_recovery(&self) {
         if self.is_failing() && !self.is_slow() && self.probe_succeeds() {
             self.is_failing.store(false, Relaxed);
@@ -159,14 +166,14 @@ impl Device {
                 tracing::error!(%error, "the store's disk fails: the node tries again until it works");
             }
             self.suspects.lock().clear();
-        } else if self.is_persistent(group, Instant::now()) {
+        } else if self.record_error_and_check_damage(group, Instant::now()) {
             return damaged_file(error.to_string());
         }
         error
     }
 
     /// Records an error of a group, and returns whether its errors have lasted long enough to count as damage.
-    fn is_persistent(&self, group: GroupId, now: Instant) -> bool {
+    fn record_error_and_check_damage(&self, group: GroupId, now: Instant) -> bool {
         let mut suspects = self.suspects.lock();
         suspects.retain(|_, suspect| now - suspect.last_error < MAX_ERROR_GAP);
         let suspect = suspects.entry(group).or_insert(Suspect {
@@ -174,11 +181,11 @@ impl Device {
             last_error: now,
             other_leader: None,
             delay_started_at: now,
-            has_no_other_leader: false,
+            is_known_to_lack_other_leader: false,
         });
         suspect.last_error = now;
-        let has_failed_under_other_leader =
-            !suspect.has_no_other_leader && now >= suspect.delay_started_at + DAMAGE_DELAY;
+        let has_failed_under_other_leader = !suspect.is_known_to_lack_other_leader
+            && now >= suspect.delay_started_at + DAMAGE_DELAY;
         has_failed_under_other_leader
             || now >= suspect.first_error + DAMAGE_DELAY_WITHOUT_OTHER_LEADER
     }
@@ -214,7 +221,11 @@ mod tests {
         let (device, start) = (Device::default(), Instant::now());
         for (second, want) in [(0, false), (9, false), (70, false), (80, true)] {
             let now = start + Duration::from_secs(second);
-            assert_eq!(device.is_persistent(GROUP, now), want, "{second}");
+            assert_eq!(
+                device.record_error_and_check_damage(GROUP, now),
+                want,
+                "{second}"
+            );
         }
     }
 
@@ -231,12 +242,12 @@ mod tests {
             let (device, start, mut transfers) = (Device::default(), Instant::now(), 0);
             let mut leaders = leaders.chars().map(|id| NodeId::new(id.to_digit(10)?));
             let mut leader = None;
-            device.is_persistent(GROUP, start);
+            device.record_error_and_check_damage(GROUP, start);
             let found = (0..200).step_by(5).find(|second| {
                 let now = start + Duration::from_secs(*second);
                 leader = leaders.next().unwrap_or(leader);
                 device.record_leaders(now, |_| leader);
-                let is_damage = device.is_persistent(GROUP, now);
+                let is_damage = device.record_error_and_check_damage(GROUP, now);
                 transfers += device.record_leaders(now, |_| leader).len() * usize::from(!is_damage);
                 is_damage
             });
@@ -247,11 +258,11 @@ mod tests {
     #[test]
     fn errors_of_a_failing_device_are_transient_and_never_damage() {
         let (device, start) = (Device::default(), Instant::now());
-        device.is_persistent(GROUP, start);
+        device.record_error_and_check_damage(GROUP, start);
         device.slow_polls.store(u16::MAX, Relaxed);
         let error = device.classify_error(GROUP, storage_error(Errno::IO.into()));
         assert!(error.is_retryable() && !error.is_damage(), "{error}");
-        assert!(!device.is_persistent(GROUP, start + DAMAGE_DELAY));
+        assert!(!device.record_error_and_check_damage(GROUP, start + DAMAGE_DELAY));
     }
 
     #[test]
@@ -264,7 +275,7 @@ mod tests {
         }
         assert!(!device.is_failing());
         let hung = device.begin_read();
-        (0..=SLOW_POLLS).for_each(|_| device.poll());
+        (0..=SLOW_POLL_THRESHOLD).for_each(|_| device.poll());
         device.probe_for_recovery();
         assert!(device.is_failing());
         drop(hung);

@@ -3,10 +3,10 @@
 //! The tree keeps its rows in sorted files, the *tables*, and its long values in separate *value files*. There are two stages:
 //!
 //! 1. A merge of all tables drops the deleted rows, and the value files without live values.
-//! 2. If the other value files hold too much garbage, their live values are rewritten. This runs in steps that fit
-//!    the free space, so it works on a nearly full disk.
+//! 2. If the other value files hold too much garbage, their live values are rewritten in *rounds*. A round copies as many values into
+//!    new files as the free space allows, and ends with a merge that frees the old files. This stage thus works on a nearly full disk.
 //!
-//! Each step reserves its space first, so the rewrites of several groups do not count on the same free bytes.
+//! The first stage and each round reserve their space first, so the rewrites of several groups do not count on the same free bytes.
 //! A replaced file stays on disk while a *view* (a point-in-time reader) still uses it.
 
 use std::thread;
@@ -22,8 +22,9 @@ use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
 use crate::rows::key;
 
-/// The maximum bytes that one step rewrites. A step blocks the group's checkpoints, which write its in-memory changes to the tree.
-const STEP_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
+/// A round copies its values in batches of at most this size. A batch blocks the group's checkpoints, which write its in-memory changes
+/// to the tree.
+const MAX_BATCH_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 /// How long a rewrite waits for the readers of the files that it has replaced.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Less garbage than this is not reclaimed, except with [`Effort::Complete`].
@@ -43,18 +44,18 @@ pub(crate) enum Effort {
 /// Statistics of a tree's garbage, and of its size for comparison.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct GarbageStats {
-    /// Bytes of the rows that were deleted since the last merge of all tables, before compression.
+    /// The garbage that awaits a merge: the size, before compression, of the rows deleted since the last merge of all tables.
     pub deleted_bytes: u64,
     /// The number of tables that checkpoints have written and no merge has combined yet.
     pub unmerged_tables: usize,
-    /// Bytes in value files that no table refers to.
-    stale_bytes: u64,
+    /// The garbage in value files: the size of the values that no table refers to.
+    dead_value_bytes: u64,
     /// The size of all tables on disk.
     pub table_bytes: u64,
     /// The size of all value files on disk.
-    value_bytes: u64,
+    value_file_bytes: u64,
     /// The number of value files.
-    value_files: u64,
+    value_file_count: u64,
 }
 
 impl GarbageStats {
@@ -62,7 +63,8 @@ impl GarbageStats {
     pub fn read(lsm: &AnyTree) -> Result<Self, StoreError> {
         let row = lsm.get(key::DELETED_BYTES, SeqNo::MAX)?;
         let row = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
-        // A merge does not reset the stored count of deleted bytes, so the count is ignored once no tombstone is left.
+        // A merge drops the tombstones (the markers of deleted rows), but does not reset the stored count of deleted bytes. A tree without
+        // tombstones has thus been merged, and its stored count is outdated.
         let row = row.filter(|_| lsm.tombstone_count() > 0);
         Ok(Self::measure(lsm).with_deleted(row.map_or(0, u64::from_le_bytes)))
     }
@@ -73,12 +75,12 @@ impl GarbageStats {
         Self {
             deleted_bytes: 0,
             unmerged_tables: version.l0().table_count(),
-            stale_bytes: version.gc_stats().stale_bytes(),
+            dead_value_bytes: version.gc_stats().stale_bytes(),
             table_bytes: (0..version.level_count())
                 .filter_map(|level| Some(version.level(level)?.size()))
                 .sum(),
-            value_bytes: version.blob_files.on_disk_size(),
-            value_files: version.blob_file_count() as u64,
+            value_file_bytes: version.blob_files.on_disk_size(),
+            value_file_count: version.blob_file_count() as u64,
         }
     }
 
@@ -91,8 +93,8 @@ impl GarbageStats {
 
     /// Whether there is enough garbage to reclaim it at this effort.
     pub fn justifies_rewrite(self, effort: Effort) -> bool {
-        let garbage = self.deleted_bytes + self.stale_bytes;
-        let total = self.table_bytes + self.value_bytes;
+        let garbage = self.deleted_bytes + self.dead_value_bytes;
+        let total = self.table_bytes + self.value_file_bytes;
         match effort {
             Effort::Complete => garbage > 0 || self.unmerged_tables > 0,
             Effort::Eager => garbage >= MIN_GARBAGE_BYTES.max(total / 16),
@@ -104,9 +106,9 @@ impl GarbageStats {
 
     /// Whether there are too many small value files. Each checkpoint adds one, and opening the tree reads the end of each.
     fn is_fragmented(self) -> bool {
-        let full_files = self.value_bytes / VALUE_FILE_BYTES;
+        let full_files = self.value_file_bytes / VALUE_FILE_BYTES;
         // The limit is 64 files, plus twice the number that the values need, plus the square root of their size in 4 KiB pages.
-        self.value_files > 64 + 2 * full_files + (self.value_bytes >> 12).isqrt()
+        self.value_file_count > 64 + 2 * full_files + (self.value_file_bytes >> 12).isqrt()
     }
 }
 
@@ -116,6 +118,7 @@ impl Tree {
         if !self.garbage_stats().justifies_rewrite(effort) {
             return Ok(());
         }
+        // The first stage.
         let reserved = space.reserve_for_rewrite(self.garbage_stats().table_bytes);
         self.merge_all_tables(space)?;
         drop(reserved);
@@ -129,7 +132,7 @@ impl Tree {
             return Ok(());
         }
         let mut next_key = Some(Slice::empty());
-        // Each round copies as many live values into new files as the free space allows. Its merge then frees the old files.
+        // Each iteration is one round of the second stage.
         while next_key.is_some() && !self.is_deleted() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
             // The minimum of 1 makes each round copy at least one value.
@@ -137,13 +140,13 @@ impl Tree {
             while free_bytes > 0
                 && let Some(first) = next_key.take()
             {
-                let bytes = free_bytes.min(STEP_BYTES);
+                let bytes = free_bytes.min(MAX_BATCH_BYTES);
                 next_key = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
                 free_bytes = (free_bytes - bytes).min(space.account.room_to_rewrite());
             }
             self.merge_all_tables(space)?;
             if next_key.is_some() && !self.wait_for_old_views() {
-                break; // a long reader, such as a backup, keeps the old files, so further steps would only fill the disk
+                break; // a long reader, such as a backup, keeps the old files, so further rounds would only fill the disk
             }
         }
         Ok(())
@@ -164,12 +167,13 @@ impl Tree {
         let merge = || {
             self.create_version(|lsm, oldest_read_seqno| {
                 let garbage_stats = self.garbage_stats();
-                // This estimates the size of the merged tables. Each tombstone disappears together with the row that it deletes.
+                // `row_count` includes the tombstones. In the merge, each tombstone disappears together with the row that it deletes.
                 let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
                 let bytes_per_row =
                     garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
+                let remaining_rows = row_count.saturating_sub(2 * tombstones);
                 // The merge fails early if the disk lacks the space for the merged tables.
-                space.check_free(bytes_per_row * row_count.saturating_sub(2 * tombstones))?;
+                space.check_free(bytes_per_row * remaining_rows)?;
                 catch_panic(|| lsm.major_compact(TABLE_BYTES, oldest_read_seqno))?;
                 // The merge keeps the deleted rows that an old view can still read. Their bytes then still count as garbage.
                 if lsm.tombstone_count() == 0 || !self.has_old_views() {
@@ -181,20 +185,24 @@ impl Tree {
             })
         };
         merge()?;
-        if self.garbage_stats().stale_bytes > 0 {
+        if self.garbage_stats().dead_value_bytes > 0 {
             merge()?;
         }
         Ok(())
     }
 }
 
-/// Rewrites about `bytes` of the rows in value files, from the key `first` on. Returns the key at which to continue, or `None` after the
-/// last row.
-fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Slice>, StoreError> {
+/// Rewrites about `bytes_left` of the long values in one batch, from the key `first` on. Returns the key at which to continue, or
+/// `None` after the last row.
+fn copy_values(
+    lsm: &AnyTree,
+    first: &Slice,
+    mut bytes_left: u64,
+) -> Result<Option<Slice>, StoreError> {
     let mut batch = Batch::begin(lsm)?;
     let mut next_key = None;
     for row in lsm.range(first.clone().., SeqNo::MAX, None) {
-        if bytes == 0 {
+        if bytes_left == 0 {
             next_key = Some(row.key()?);
             break;
         }
@@ -207,7 +215,7 @@ fn copy_values(lsm: &AnyTree, first: &Slice, mut bytes: u64) -> Result<Option<Sl
                     "a value has another length than its table says",
                 ));
             }
-            bytes = bytes.saturating_sub(value.len() as u64);
+            bytes_left = bytes_left.saturating_sub(value.len() as u64);
             batch.put_raw(&key, Some(&value))?;
         }
     }

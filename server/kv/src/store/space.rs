@@ -7,7 +7,8 @@
 //! - A *checkpoint* writes a group's in-memory changes. On a full disk, entries are applied in memory up to a limit, and applying
 //!   then waits for free space.
 //! - A *rewrite* merges files or copies their live rows. It needs space before it frees any, so all rewrites together may use only
-//!   [`Account::room_to_rewrite`] bytes, and some may have to wait.
+//!   [`Account::room_to_rewrite`] bytes, and some may have to wait. A `RewriteReservation` is a claim that also counts towards
+//!   that limit.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -32,31 +33,31 @@ const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// The store's disk space reservations, and the state of its retries.
 pub(crate) struct Space {
     dir: PathBuf,
-    /// Whether the last checkpoint failed for lack of space.
+    /// Set when a checkpoint fails for lack of space. Cleared by the next checkpoint that does not, or by `measure` once space is free.
     is_full: AtomicBool,
     pub account: Arc<Account>,
     /// Whether the node is stopping, which ends all retries.
     is_stopping: AtomicBool,
     /// Held while a rewrite waits for its reservation, so that small rewrites cannot starve a large one.
-    queue: Mutex<()>,
-    /// The total of all current [`Reservation`]s.
-    reserved_bytes: Mutex<u64>,
-    /// Signalled when a reservation ends.
-    released: Condvar,
+    rewrite_queue: Mutex<()>,
+    /// The total of all current [`RewriteReservation`]s.
+    rewrite_bytes: Mutex<u64>,
+    /// Signalled when a rewrite's reservation is dropped.
+    rewrite_ended: Condvar,
 }
 
 /// The space that is reserved for one rewrite until this is dropped.
 #[must_use]
-pub(super) struct Reservation<'a> {
+pub(super) struct RewriteReservation<'a> {
     space: &'a Space,
     bytes: u64,
     _claim: Claim,
 }
 
-impl Drop for Reservation<'_> {
+impl Drop for RewriteReservation<'_> {
     fn drop(&mut self) {
-        *self.space.reserved_bytes.lock() -= self.bytes;
-        self.space.released.notify_one();
+        *self.space.rewrite_bytes.lock() -= self.bytes;
+        self.space.rewrite_ended.notify_one();
     }
 }
 
@@ -68,9 +69,9 @@ impl Space {
             is_full: AtomicBool::new(false),
             account: Account::new(RESERVE_BYTES, move || volume(&path)),
             is_stopping: AtomicBool::new(false),
-            queue: Mutex::default(),
-            reserved_bytes: Mutex::default(),
-            released: Condvar::new(),
+            rewrite_queue: Mutex::default(),
+            rewrite_bytes: Mutex::default(),
+            rewrite_ended: Condvar::new(),
         }
     }
 
@@ -87,8 +88,8 @@ impl Space {
         claim.map_err(|_| StoreError::Full)
     }
 
-    /// Checks that [`Self::reserve_for_write`] would succeed, for a write that already has a [`Reservation`] or that runs while
-    /// nothing else writes.
+    /// Checks that [`Self::reserve_for_write`] would succeed, but keeps nothing reserved. That suffices for a write that already has a
+    /// [`RewriteReservation`], or that runs while nothing else writes.
     pub fn check_free(&self, bytes: u64) -> Result<(), StoreError> {
         self.reserve_for_write(bytes).map(drop)
     }
@@ -96,14 +97,14 @@ impl Space {
     /// Reserves `bytes` for a rewrite. Waits until all running rewrites and this one fit into [`Account::room_to_rewrite`].
     ///
     /// A rewrite that is larger than that limit waits until no other rewrite runs, and must then work in smaller steps.
-    pub(super) fn reserve_for_rewrite(&self, bytes: u64) -> Reservation<'_> {
-        let _queue = self.queue.lock();
-        let mut reserved = self.reserved_bytes.lock();
+    pub(super) fn reserve_for_rewrite(&self, bytes: u64) -> RewriteReservation<'_> {
+        let _queue = self.rewrite_queue.lock();
+        let mut reserved = self.rewrite_bytes.lock();
         while *reserved > 0 && *reserved + bytes > self.account.room_to_rewrite() {
-            self.released.wait(&mut reserved);
+            self.rewrite_ended.wait(&mut reserved);
         }
         *reserved += bytes;
-        Reservation {
+        RewriteReservation {
             space: self,
             bytes,
             // The claim needs no check of the free space, because it is limited to `room_to_rewrite`.
@@ -115,15 +116,16 @@ impl Space {
 
     #[cfg(test)]
     pub(super) fn has_waiting_rewrite(&self) -> bool {
-        self.queue.is_locked()
+        self.rewrite_queue.is_locked()
     }
 
-    /// Fails if the free space is below half of the *reserve*, the space that ordinary log entries must leave free.
+    /// Fails if less than half of the disk's *reserve* is free. The reserve is no reservation: it is the minimum free space (the *floor*)
+    /// that ordinary log entries must leave.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
         self.check_free(self.account.floor(Priority::Entries) / 2)
     }
 
-    /// Records whether a checkpoint has failed for lack of space.
+    /// Records the outcome of a checkpoint. `is_full` says whether the checkpoint has failed for lack of space.
     pub fn record_write(&self, is_full: bool) {
         let was_full = self.is_full.swap(is_full, Ordering::Relaxed);
         if is_full && !was_full {
@@ -150,7 +152,7 @@ impl Space {
             .is_ok_and(|disk| disk.f_files > 0 && disk.f_favail < CHECKPOINT_INODES)
     }
 
-    /// Whether the last checkpoint failed for lack of space.
+    /// Whether a checkpoint has failed for lack of space, and the disk has not recovered since.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }
@@ -191,7 +193,7 @@ impl Space {
         }
     }
 
-    /// Sleeps for [`RETRY_PERIOD`]. Returns false at once if the node is stopping.
+    /// Sleeps for [`RETRY_PERIOD`], and returns whether the caller should retry. A stopping node returns false without sleeping.
     pub fn sleep_before_retry(&self) -> bool {
         let is_running = !self.is_stopping();
         if is_running {
@@ -200,7 +202,7 @@ impl Space {
         is_running
     }
 
-    /// Ends all retries, and all work that can be left to the next start.
+    /// Marks the node as stopping. This ends all retries, and all work that can be left to the next start.
     pub fn stop_waiting(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
@@ -215,7 +217,7 @@ impl From<fjall::Error> for StoreError {
     fn from(error: fjall::Error) -> Self {
         match error {
             fjall::Error::Poisoned => Self::Stopped,
-            error if is_full(&error) => Self::Full,
+            error if is_out_of_space(&error) => Self::Full,
             error => Self::Storage(error),
         }
     }
@@ -227,7 +229,7 @@ impl From<lsm_tree::Error> for StoreError {
     }
 }
 
-fn is_full(error: &fjall::Error) -> bool {
+fn is_out_of_space(error: &fjall::Error) -> bool {
     let kind = io_cause(error).map(io::Error::kind);
     matches!(
         kind,

@@ -1,7 +1,9 @@
 //! The on-disk LSM tree of one group, built on the `lsm_tree` crate ("the library").
 //!
-//! A tree is a directory with sorted files, the *tables*, and with *value files* for long values. A *change* of the tree is a write or a
-//! merge (an LSM compaction). Each change creates a new *version* of the tree, whose *manifest* lists its files. `Store` owns the trees.
+//! A tree is a directory with sorted files, the *tables*, and with *value files* for long values. `Store` owns the trees.
+//!
+//! An *update* of the tree is a write or a merge (an LSM compaction). Each update creates a new *version* of the tree, whose *manifest*
+//! lists its files. The library identifies a version for reads by a *sequence number*.
 //!
 //! A reader takes a [`View`], which pins the current version so that its files are not deleted. The library removes unreferenced
 //! files when it opens a tree, so a tree is closed only while no view exists.
@@ -49,11 +51,11 @@ const MERGE_THRESHOLD: u8 = 12;
 /// The number of unmerged tables at which a write must merge first. A manifest can list at most 255 of them.
 const MAX_UNMERGED_TABLES: usize = 100;
 
-/// The caches and counters that all trees share.
-pub(super) struct Caches {
-    blocks: Arc<Cache>,
+/// The caches, counters and other resources that all trees share.
+pub(super) struct SharedResources {
+    block_cache: Arc<Cache>,
     /// The open file descriptors of all trees.
-    files: Arc<DescriptorTable>,
+    descriptors: Arc<DescriptorTable>,
     /// The directories of deleted trees whose removal has failed for lack of file descriptors.
     trash: Mutex<Vec<PathBuf>>,
     /// The health of the disk.
@@ -62,15 +64,15 @@ pub(super) struct Caches {
     pub syncs: Counter,
 }
 
-impl Caches {
-    /// Creates the caches. Open tree files get a sixteenth of the descriptor limit, because the log, peers and clients need some
-    /// too.
+impl SharedResources {
+    /// Creates the shared resources. The trees get only a sixteenth of the process's file descriptors, because the log, peers and clients
+    /// need descriptors too.
     pub fn new(block_bytes: u64, device: Device) -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let files = usize::try_from((limit / 16).clamp(10, 8192)).expect("a small number");
+        let max_open_files = usize::try_from((limit / 16).clamp(10, 8192)).expect("a small number");
         Self {
-            blocks: Arc::new(Cache::with_capacity_bytes(block_bytes)),
-            files: Arc::new(DescriptorTable::new(files)),
+            block_cache: Arc::new(Cache::with_capacity_bytes(block_bytes)),
+            descriptors: Arc::new(DescriptorTable::new(max_open_files)),
             trash: Mutex::default(),
             device,
             syncs: Counter::default(),
@@ -108,13 +110,13 @@ impl Caches {
 pub(super) struct Tree {
     group: GroupId,
     dir: PathBuf,
-    caches: Arc<Caches>,
+    shared: Arc<SharedResources>,
     /// Whether the first manifest is written. A tree that a crash has left without one is empty, and is never opened.
     is_created: AtomicBool,
     /// Whether the tree is marked as deleted.
     is_deleted: AtomicBool,
     /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
-    has_failed_change: AtomicBool,
+    has_failed_update: AtomicBool,
     disk_bytes: AtomicU64,
     /// Held for merges and for all of [`Self::collect_garbage`]. Locked before `writing` and `state`.
     pub(super) merging: Mutex<()>,
@@ -137,12 +139,13 @@ struct State {
 struct OpenTree {
     lsm: AnyTree,
     /// The files whose syncs the metrics have already counted.
-    counted: CountedFiles,
-    /// The visible sequence number, which rises with each new version of the tree.
-    visible: SequenceNumberCounter,
-    /// The sequence number of the newest version. Each view of that version holds a reference.
+    counted_files: CountedFiles,
+    /// The sequence number of the library's newest version. The library raises it with each update.
+    visible_seqno: SequenceNumberCounter,
+    /// The *pin* of the version that new views read: its sequence number, to which each such view holds a reference. `Tree::publish`
+    /// replaces the pin after an update.
     pin: Arc<SeqNo>,
-    /// The pins of the older versions that are still on disk, oldest first.
+    /// The pins of the older versions that are still on disk, oldest first. A pin without strong references has no views left.
     old_pins: Vec<Weak<SeqNo>>,
 }
 
@@ -184,15 +187,15 @@ impl Tree {
     pub fn new(
         group: GroupId,
         dir: PathBuf,
-        caches: &Arc<Caches>,
+        shared: &Arc<SharedResources>,
     ) -> Result<Arc<Self>, StoreError> {
         let has = |file: &str| dir.join(file).try_exists().map(AtomicBool::new);
         Ok(Arc::new(Self {
             group,
-            caches: Arc::clone(caches),
+            shared: Arc::clone(shared),
             is_created: has(manifest::CURRENT)?,
             is_deleted: has(DELETED_MARKER)?,
-            has_failed_change: AtomicBool::new(false),
+            has_failed_update: AtomicBool::new(false),
             disk_bytes: AtomicU64::new(0),
             merging: Mutex::default(),
             writing: Mutex::default(),
@@ -208,7 +211,7 @@ impl Tree {
         fs::create_dir_all(self.dir.join(VALUES))
             .map_err(|error| self.classify_error(storage_error(error)))?;
         self.ensure_open(&mut self.state.lock())?;
-        self.caches.syncs.inc_by(syncs::CREATION);
+        self.shared.syncs.inc_by(syncs::CREATION);
         self.is_created.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -221,14 +224,14 @@ impl Tree {
     pub fn mark_deleted(&self) -> Result<(), StoreError> {
         let marker_path = self.dir.join(DELETED_MARKER);
         let marked = match File::create(&marker_path) {
-            // A disk without a free inode cannot create the marker, so an existing file is renamed to the marker's name instead. A
-            // shortage of file descriptors or memory is transient, so that error is returned.
+            // A disk without a free inode cannot create the marker, so an existing file is renamed to the marker's name instead. This
+            // fallback is not used for a *shortage* (of file descriptors or memory), which is transient.
             Err(error) if !is_shortage(&error) && !marker_path.exists() => {
                 fs::rename(self.dir.join(manifest::CURRENT), marker_path)
             }
             created => created.map(drop),
         };
-        let synced = marked.and_then(|()| self.caches.sync_dir(&self.dir));
+        let synced = marked.and_then(|()| self.shared.sync_dir(&self.dir));
         synced.map_err(|error| self.classify_error(storage_error(error)))?;
         self.is_deleted.store(true, Ordering::Relaxed);
         Ok(())
@@ -281,7 +284,7 @@ impl Tree {
         Ok(state.open.as_mut().expect("opened above"))
     }
 
-    /// Returns the files that the manifest on disk lists. Waits for any change in progress.
+    /// Returns the files that the manifest on disk lists. Waits for any update in progress.
     pub fn files(&self) -> Result<Vec<ListedFile>, StoreError> {
         let _unchanged = (self.merging.lock(), self.writing.lock());
         self.read(|| manifest::files(&self.dir))
@@ -301,7 +304,7 @@ impl Tree {
     /// Adds this tree's path to an error. An I/O error that has persisted on a working disk becomes a damage error.
     pub fn classify_error(&self, error: impl Into<StoreError>) -> StoreError {
         let error = self
-            .caches
+            .shared
             .device
             .classify_error(self.group, error.into().at(&self.dir));
         error.at(&self.dir)
@@ -312,13 +315,13 @@ impl Tree {
         &self,
         read: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, StoreError> {
-        let _read_guard = self.caches.device.begin_read();
+        let _read_guard = self.shared.device.begin_read();
         read().map_err(|error| self.classify_error(error))
     }
 
     fn open(&self) -> lsm_tree::Result<OpenTree> {
         let next_seqno = SequenceNumberCounter::default();
-        let visible = SequenceNumberCounter::default();
+        let visible_seqno = SequenceNumberCounter::default();
         // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim.rs`
         // rewrites them in steps instead.
         let values = KvSeparationOptions::default()
@@ -326,9 +329,9 @@ impl Tree {
             .file_target_size(VALUE_FILE_BYTES)
             .age_cutoff(0.0);
         // The keys are revisions, which rise with time, so a table's key range filters better than a Bloom filter.
-        let lsm = Config::new(&self.dir, next_seqno.clone(), visible.clone())
-            .use_cache(Arc::clone(&self.caches.blocks))
-            .use_descriptor_table(Some(Arc::clone(&self.caches.files)))
+        let lsm = Config::new(&self.dir, next_seqno.clone(), visible_seqno.clone())
+            .use_cache(Arc::clone(&self.shared.block_cache))
+            .use_descriptor_table(Some(Arc::clone(&self.shared.descriptors)))
             .filter_policy(FilterPolicy::disabled())
             .index_block_pinning_policy(PinningPolicy::disabled())
             // A restore writes tables of 64 MiB. Their index must be partitioned: as a whole it would not fit the cache, and each
@@ -336,20 +339,20 @@ impl Tree {
             .index_block_partitioning_policy(PinningPolicy::all(true))
             .with_kv_separation(Some(values))
             .open()?;
-        let first = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
-        next_seqno.set(first);
-        visible.set(first);
-        self.caches.syncs.inc_by(syncs::OPENING);
+        let first_seqno = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
+        next_seqno.set(first_seqno);
+        visible_seqno.set(first_seqno);
+        self.shared.syncs.inc_by(syncs::OPENING);
         Ok(OpenTree {
-            counted: CountedFiles::of(&lsm),
+            counted_files: CountedFiles::of(&lsm),
             lsm,
-            visible,
-            pin: Arc::new(first),
+            visible_seqno,
+            pin: Arc::new(first_seqno),
             old_pins: Vec::new(),
         })
     }
 
-    /// Closes the tree unless it is being read or changed.
+    /// Closes the tree unless it is being read or updated.
     pub fn close(&self) {
         let (Some(_merging), Some(_writing)) = (self.merging.try_lock(), self.writing.try_lock())
         else {
@@ -363,48 +366,49 @@ impl Tree {
             return;
         };
         // The shared descriptor table must drop this tree's files, or deleted ones would keep their disk space.
-        let ids = |folder: &str| {
+        let ids_in_directory = |folder: &str| {
             let files = fs::read_dir(self.dir.join(folder)).into_iter().flatten();
             files.filter_map(|file| file.ok()?.file_name().to_str()?.parse::<u64>().ok())
         };
-        // The ids come both from the directory and from the current version. Only the directory has the files of failed changes,
+        // The ids come both from the directory and from the current version. Only the directory has the files of failed updates,
         // but listing it may fail for lack of a descriptor.
         let version = open.lsm.current_version();
         let global_id = |id: u64| (open.lsm.id(), id).into();
-        let tables = ids(TABLES).chain(version.iter_tables().map(lsm_tree::Table::id));
-        let values = ids(VALUES).chain(version.blob_files.list_ids().copied());
+        let tables = ids_in_directory(TABLES).chain(version.iter_tables().map(lsm_tree::Table::id));
+        let values = ids_in_directory(VALUES).chain(version.blob_files.list_ids().copied());
         tables
             .map(global_id)
-            .for_each(|id| self.caches.files.remove_for_table(&id));
+            .for_each(|id| self.shared.descriptors.remove_for_table(&id));
         values
             .map(global_id)
-            .for_each(|id| self.caches.files.remove_for_blob_file(&id));
+            .for_each(|id| self.shared.descriptors.remove_for_blob_file(&id));
     }
 
-    /// Runs `change` to create a new version of the tree, publishes it to later views, and deletes the versions without readers.
+    /// Runs `update` to create a new version of the tree, publishes it to later views, and deletes the versions without readers.
     ///
-    /// The caller holds `merging` or `writing`. `change` gets the tree and the sequence number of the oldest version that is still read.
+    /// The caller holds `merging` or `writing`. `update` gets the tree and the sequence number of the oldest version that is still read.
     pub(super) fn create_version<T, E: From<StoreError>>(
         &self,
-        change: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
+        update: impl FnOnce(&AnyTree, SeqNo) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (lsm, visible, oldest_read_seqno) = {
+        let (lsm, visible_seqno, oldest_read_seqno) = {
             let mut state = self.state.lock();
             let open = self.ensure_open(&mut state)?;
             (
                 open.lsm.clone(),
-                open.visible.clone(),
+                open.visible_seqno.clone(),
                 open.oldest_read_seqno(),
             )
         };
         let result = self
-            .roll_back_manifest(&lsm, &visible)
+            .roll_back_manifest(&lsm, &visible_seqno)
             .map_err(E::from)
-            .and_then(|()| change(&lsm, oldest_read_seqno))
-            .inspect_err(|_| self.has_failed_change.store(true, Ordering::Relaxed))?;
+            .and_then(|()| update(&lsm, oldest_read_seqno))
+            .inspect_err(|_| self.has_failed_update.store(true, Ordering::Relaxed))?;
         let garbage_stats = GarbageStats::measure(&lsm);
         self.disk_bytes.store(lsm.disk_space(), Ordering::Relaxed);
         let oldest_read_seqno = self.publish(garbage_stats);
+        // `maintenance` deletes the versions that are older than the oldest one still read.
         let mut versions = lsm.get_version_history_lock();
         versions
             .maintenance(&self.dir, oldest_read_seqno)
@@ -412,30 +416,32 @@ impl Tree {
         Ok(result)
     }
 
-    /// Deletes the versions that no view pins any more.
+    /// Deletes the versions that no view pins any more. An empty update does that, because each update ends with this cleanup.
     pub(super) fn delete_unpinned_versions(&self) -> Result<(), StoreError> {
         self.create_version(|_, _| Ok(()))
     }
 
-    /// After a failed change, makes the manifest of the version in memory the current one on disk again. This prevents the following:
+    /// After a failed update, points the file `current` back at the manifest of the version in memory. `current` holds the number and
+    /// the checksum of the manifest to open. Without the rollback:
     ///
-    /// 1. The library makes a new manifest current, but fails because it has no file descriptor to sync it.
-    /// 2. The next change overwrites that manifest, and fails too.
-    /// 3. The current manifest no longer matches its checksum.
+    /// 1. An update writes manifest N + 1, and points `current` at it. The update then fails, because it has no file descriptor for a
+    ///    sync. The version in memory is still N.
+    /// 2. The next update overwrites manifest N + 1, and fails too.
+    /// 3. That manifest no longer matches the checksum in `current`.
     fn roll_back_manifest(
         &self,
         lsm: &AnyTree,
-        visible: &SequenceNumberCounter,
+        visible_seqno: &SequenceNumberCounter,
     ) -> Result<(), StoreError> {
-        if !self.has_failed_change.swap(false, Ordering::Relaxed) {
+        if !self.has_failed_update.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
         loop {
-            // If a new version appears before the lock is taken, `number` is stale, and the loop reads it again.
-            let (seqno, number) = (visible.get(), lsm.current_version().id());
+            // If a new version appears before the lock is taken, `manifest_number` is stale, and the loop reads it again.
+            let (seqno, manifest_number) = (visible_seqno.get(), lsm.current_version().id());
             let _versions = lsm.get_version_history_lock();
-            if visible.get() == seqno {
-                return manifest::set_current(&self.dir, number)
+            if visible_seqno.get() == seqno {
+                return manifest::set_current(&self.dir, manifest_number)
                     .map_err(|error| self.classify_error(error));
             }
         }
@@ -456,8 +462,10 @@ impl Tree {
         let deleted_bytes = state.garbage_stats.unwrap_or_default().deleted_bytes;
         state.garbage_stats = Some(garbage_stats.with_deleted(deleted_bytes));
         let open = state.open.as_mut().expect("a change keeps the tree open");
-        self.caches.syncs.inc_by(open.counted.advance(&open.lsm));
-        let newest = open.visible.get();
+        self.shared
+            .syncs
+            .inc_by(open.counted_files.advance(&open.lsm));
+        let newest = open.visible_seqno.get();
         if newest != *open.pin {
             let old = std::mem::replace(&mut open.pin, Arc::new(newest));
             open.old_pins.push(Arc::downgrade(&old));
@@ -466,8 +474,9 @@ impl Tree {
         open.oldest_read_seqno()
     }
 
-    /// After an error, reopens the tree, which deletes the files of the failed attempt. That works only while no view exists.
-    fn clean_up_after<E>(&self, result: Result<(), E>) -> Result<(), E> {
+    /// Returns `result` unchanged. If it is an error, first reopens the tree, which deletes the files of the failed update. The reopening
+    /// works only while no view exists.
+    fn reopen_if_failed<E>(&self, result: Result<(), E>) -> Result<(), E> {
         if result.is_err() && !self.is_deleted() {
             self.close();
             if let Err(error) = self.ensure_open(&mut self.state.lock()) {
@@ -488,10 +497,10 @@ impl Tree {
                 let _merging = self.merging.lock();
                 self.merge(space)
             };
-            self.clean_up_after(merged)
+            self.reopen_if_failed(merged)
                 .map_err(|error| self.classify_error(error))?;
         }
-        self.clean_up_after(self.ingest(|lsm| {
+        self.reopen_if_failed(self.ingest(|lsm| {
             let mut batch = Batch::begin(lsm)?;
             fill(&mut batch)?;
             let deleted_bytes = batch.commit(self.garbage_stats().deleted_bytes)?;
@@ -501,13 +510,13 @@ impl Tree {
     }
 
     /// Whether the tree has garbage to collect or tables to merge, or should be closed; see [`super::Store::needs_gc`].
-    pub fn needs_gc(&self, effort: Effort, is_loaded: bool) -> bool {
+    pub fn needs_gc(&self, effort: Effort, is_index_loaded: bool) -> bool {
         let Some(state) = self.state.try_lock() else {
             return false;
         };
         let open = state.open.as_ref();
-        // A tree is idle if its group's index of keys is not in memory (`is_loaded`), and no view reads its newest version.
-        let is_idle = |open: &OpenTree| !is_loaded && Arc::strong_count(&open.pin) == 1;
+        // A tree is idle if its group's index of keys is not in memory, and no view reads its newest version.
+        let is_idle = |open: &OpenTree| !is_index_loaded && Arc::strong_count(&open.pin) == 1;
         let garbage_stats = state.garbage_stats.unwrap_or_default();
         let can_delete_version = open.is_some_and(OpenTree::has_unpinned_version);
         let is_merge_due = garbage_stats.unmerged_tables >= MERGE_THRESHOLD.into();
@@ -535,7 +544,7 @@ impl Tree {
             }
             Ok(())
         };
-        self.clean_up_after(collect())
+        self.reopen_if_failed(collect())
             .map_err(|error| self.classify_error(error))
     }
 
@@ -593,7 +602,7 @@ impl Drop for Tree {
         let mut trash = self.dir.clone().into_os_string();
         trash.push(format!(".{TRASH}"));
         match fs::rename(&self.dir, &trash) {
-            Ok(()) => self.caches.remove_trash(trash.into()),
+            Ok(()) => self.shared.remove_trash(trash.into()),
             Err(error) => warn_of_leftover_files(&self.dir, &error),
         }
     }
