@@ -28,11 +28,11 @@ use crate::groups::{Backend, Gate};
 use crate::methods::{self, Kind, Method, PREFIX_BYTES};
 use crate::telemetry::calls::on_end;
 
-/// The size of the largest request that a service accepts.
-const REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
-/// The size limit for audited calls that need no operator role. The audit decodes each request, and unknown fields then take 100
+/// The size limit for audited calls of operators. It is the size of the largest request that a service accepts.
+const MAX_OPERATOR_REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
+/// The size limit for all other audited calls. It is small because the audit decodes each request, and unknown fields then take 100
 /// times their size in memory.
-const SMALL_REQUEST_BYTES: usize = 1 << 10;
+const MAX_OTHER_REQUEST_BYTES: usize = 1 << 10;
 /// The period of the rate limit for a group's audited calls. Each call holds one of the group's permits for this long.
 const AUDIT_RATE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -46,16 +46,19 @@ pub(super) fn check_node_port(extensions: &Extensions) -> Result<(), Status> {
     }
 }
 
-/// Authorizes a call that needs a role on the node, or is audited.
+/// Authorizes a call that needs a role on the node, or is audited. The first case that applies decides:
 ///
-/// An audited call that needs no role, such as etcd's `Snapshot`, is reserved for the group's user `root`. Such calls are
-/// rate-limited for each group, so that one group cannot flood the audit log.
+/// 1. On a node that replaces an etcd member, a membership change needs the group's user `root`, as in etcd.
+/// 2. A method that has a role needs a client with that role on the node.
+/// 3. Any other audited call, such as etcd's `Snapshot`, needs the group's user `root`. Such calls are rate-limited for each group, so
+///    that one group cannot flood the audit log.
+///
+/// `head` is the request without its body. `Gate::admit` checks the caller's permission in the group that the request selects.
 async fn authorize(
     gate: &Gate<HostBackend>,
     head: &tonic::Request<()>,
     method: Method,
 ) -> Result<(), Status> {
-    // On an etcd member, the user `root` may change the membership, as in etcd. `admit` checks the caller's permission.
     if method.kind == Kind::Membership && gate.mode().is_root_operator() {
         return gate.admit(head, Need::Root).await.map(drop);
     }
@@ -75,6 +78,7 @@ async fn authorize(
         if let Some(group) = gate.mode().node_auth_group()
             && !skips_catch_up(group)
         {
+            // This first check refuses a client without making it wait. The check after the wait is the decisive one.
             gate.check_role(head.extensions(), role)?;
             if gate.is_starting_up() {
                 gate.startup_complete().await;
@@ -108,7 +112,6 @@ pub(crate) async fn guard(
     if role.is_none() && !method.is_audited() {
         return next.run(request).await;
     }
-    // `head` is the request without its body.
     let metadata = MetadataMap::from_headers(request.headers().clone());
     let head = tonic::Request::from_parts(metadata, request.extensions().clone(), ());
     let extensions = head.extensions();
@@ -125,26 +128,32 @@ pub(crate) async fn guard(
         return next.run(request).await;
     }
     // These two kinds of method belong to etcd's API: membership changes, and calls that are reserved for a group's `root`.
-    let group =
-        matches!(method.kind, Kind::Membership | Kind::GroupRoot).then(|| gate.group(&head).ok());
+    let group = if matches!(method.kind, Kind::Membership | Kind::GroupRoot) {
+        gate.group(&head).ok()
+    } else {
+        None
+    };
     let (client, from) = caller(extensions);
     let mut audit = Audit {
         call: methods::split(uri.path()).unwrap_or_default().1.to_owned(),
         client,
         from,
-        group: group.flatten().map(|group| group.0),
+        group: group.map(|group| group.0),
         request: String::new(),
         code: Code::Cancelled,
     };
     let max_bytes = if role == Some(Role::Operate) {
-        REQUEST_BYTES
+        MAX_OPERATOR_REQUEST_BYTES
     } else {
-        SMALL_REQUEST_BYTES
+        MAX_OTHER_REQUEST_BYTES
     };
     // A request stream carries bulk data, which is not logged.
     let descriptor = methods::descriptor(uri.path()).filter(|_| !method.has_request_stream());
-    let input = descriptor.map(|descriptor| descriptor.input());
-    let response = match audit.record_request(request, max_bytes, input).await {
+    let message_type = descriptor.map(|descriptor| descriptor.input());
+    let response = match audit
+        .validate_and_record_request(request, max_bytes, message_type)
+        .await
+    {
         Ok(request) => {
             audit.log("begun"); // in case the process dies before the call ends
             next.run(request).await
@@ -181,22 +190,24 @@ struct Audit {
 }
 
 impl Audit {
-    /// Records the request's message as JSON, and returns the request. `input` is the message's type. Nothing is recorded if
-    /// `input` is `None`.
-    async fn record_request(
+    /// Records the request's message as JSON, and returns the request. Fails if the body exceeds `max_bytes`, or is not one message
+    /// of `message_type`. Without a `message_type`, the request is neither checked nor recorded.
+    async fn validate_and_record_request(
         &mut self,
         request: Request,
         max_bytes: usize,
-        input: Option<MessageDescriptor>,
+        message_type: Option<MessageDescriptor>,
     ) -> Result<Request, Status> {
-        let Some(input) = input else {
+        let Some(message_type) = message_type else {
             return Ok(request);
         };
         let (head, body) = request.into_parts();
         let body = to_bytes(body, max_bytes).await;
         let body = body.map_err(|error| Status::from_error(error.into_inner()))?;
-        // Refuse trailing bytes. They could hide a message from the audit that the service would still decode.
-        let message = DynamicMessage::decode(input, body.get(PREFIX_BYTES..).unwrap_or_default());
+        // The body must be exactly one gRPC message: a compression flag, the length, and that many bytes. Trailing bytes could hide a
+        // second message from the audit, which the service would still decode.
+        let message =
+            DynamicMessage::decode(message_type, body.get(PREFIX_BYTES..).unwrap_or_default());
         let length = body
             .first_chunk()
             .map(|&[_, length @ ..]: &[u8; PREFIX_BYTES]| u32::from_be_bytes(length));

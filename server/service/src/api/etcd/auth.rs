@@ -3,7 +3,12 @@
 //! Each group's state machine holds these *access rules* ([`multiraft_kv::auth`]). This service hashes each password before it
 //! proposes the change that contains the password.
 //!
-//! The service reaches groups through the [`Gate`], which routes each request to its group and enforces the limits.
+//! The service reaches groups through the [`Gate`], which routes each request to its group and enforces the limits:
+//! - `barrier` waits until the replica is up to date for a read, and `ask` then queries the local state machine.
+//! - `enter` and `for_call` return a `call_gate`, a copy of the gate for one call. Its barriers and proposals fail if the client chose
+//!   the group by a name that the group has since lost.
+//! - `sign_for` fills in the cluster id and the member id of a response header. It is unrelated to the signing of tokens.
+//! - `mode().member()` is set if the node replaces an etcd member, and so serves only one group.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Auth as Rules, AuthRefusal, Caller, Need, TOKEN_LIFE, password};
@@ -52,12 +57,12 @@ impl<B: Backend> AuthService<B> {
         group: GroupId,
         work: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
-        let limit = &self.gate.admission.password_hashes;
-        let group_permit = limit.group.take(group).await;
-        // Each group (tenant) has a token bucket with a separate rate limit for each kind of work (lane). The rate limit is
-        // awaited before the node's permit, so that a throttled group holds none of the permits that all groups share.
+        let hash_permits = &self.gate.admission.password_hashes;
+        let group_permit = hash_permits.group.take(group).await;
+        // Each group (tenant) has a separate rate limit for each kind of work (lane). The rate limit is awaited before the node's
+        // permit, so that a throttled group holds none of the permits that all groups share.
         self.gate.tenant(group).bucket.wait(Lane::Passwords).await;
-        let node_permit = limit.node.take(()).await;
+        let node_permit = hash_permits.node.take(()).await;
         // `ask_in` runs the closure on a blocking thread, and charges its time to the group's rate limit for passwords.
         let hashing =
             self.gate
@@ -70,18 +75,17 @@ impl<B: Backend> AuthService<B> {
 
     /// Hashes a new password. The caller must be the user `root` of a group on this node, so that other clients cannot occupy the
     /// queue for hashing.
-    async fn hash<T: Sync>(
+    async fn hash_new_password<T: Sync>(
         &self,
         request: &Request<T>,
         password: String,
     ) -> Result<String, Status> {
         // `sender` returns the group that the request selects, and the caller's credentials.
         let (group, credentials) = self.gate.sender(request)?;
-        // A read barrier waits until this replica is up to date, so the permission check sees the latest rules.
+        // The permission check must see the latest rules.
         self.gate.barrier(group, LINEARIZABLE).await?;
         self.gate.check(group, &credentials, Need::Root).await?;
-        // `member()` is set if the node replaces an etcd member, and serves only one group. Only such a node has a setting for the
-        // hash cost. Zero selects the default cost.
+        // Only a node that replaces an etcd member has a setting for the hash cost. Zero selects the default cost.
         let hash_cost = self
             .gate
             .mode()
@@ -93,31 +97,30 @@ impl<B: Backend> AuthService<B> {
         self.run_hashing(group, hash).await
     }
 
-    /// Proposes a change of the access rules to the request's group. `A` is the response message of that change.
-    async fn change<T, A: Answer>(
+    /// Proposes a change of the access rules to the request's group. `to_change` builds the change from the request's message,
+    /// and `A` is the response message.
+    async fn propose_change<T, A: Answer>(
         &self,
         request: Request<T>,
-        change: impl FnOnce(T) -> Change,
+        to_change: impl FnOnce(T) -> Change,
     ) -> Reply<A> {
-        // `enter` returns a gate for this call only. Its reads and writes fail if the client chose the group by a name that the
-        // group has since lost.
-        let (gate, group, credentials) = self.gate.enter(&request)?;
-        let change = Some(change(request.into_inner()));
+        let (call_gate, group, credentials) = self.gate.enter(&request)?;
+        let change = Some(to_change(request.into_inner()));
         let request = command::Request::Auth(AuthChange { change });
         Ok(Response::new(
-            gate.propose(group, &credentials, request).await?,
+            call_gate.propose(group, &credentials, request).await?,
         ))
     }
 
     /// Runs a linearizable query on the access rules. Returns the group, the response header and the query's result.
-    async fn query<T: Send + 'static, A: Send + 'static>(
+    async fn query_rules<T: Send + 'static, A: Send + 'static>(
         &self,
         request: Request<T>,
         query: impl FnOnce(&Rules, &Caller, T) -> Result<A, AuthRefusal> + Send + 'static,
     ) -> Result<(GroupId, Option<ResponseHeader>, A), Status> {
-        let (gate, group, credentials) = self.gate.enter(&request)?;
+        let (call_gate, group, credentials) = self.gate.enter(&request)?;
         let request = request.into_inner();
-        let read_index = gate.barrier(group, LINEARIZABLE).await?;
+        let read_index = call_gate.barrier(group, LINEARIZABLE).await?;
         let result = self.gate.ask(group, move |machine| {
             machine.ask_auth(group, read_index, &credentials, |rules, caller| {
                 query(rules, caller, request)
@@ -125,7 +128,6 @@ impl<B: Backend> AuthService<B> {
         });
         let (header, value) = result.await?;
         let mut header = Some(header);
-        // Fill in the ids of the cluster and the member.
         self.gate.sign_for(group, &mut header);
         Ok((group, header, value))
     }
@@ -139,18 +141,19 @@ impl<B: Backend> Auth for AuthService<B> {
             token_key,
             replaces_blank_key: false,
         };
-        self.change(request, |_| Change::Enable(enabling)).await
+        self.propose_change(request, |_| Change::Enable(enabling))
+            .await
     }
 
     async fn auth_disable(
         &self,
         request: Request<AuthDisableRequest>,
     ) -> Reply<AuthDisableResponse> {
-        self.change(request, Change::Disable).await
+        self.propose_change(request, Change::Disable).await
     }
 
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Reply<AuthStatusResponse> {
-        let status = self.query(request, |rules, caller, _| rules.status(caller));
+        let status = self.query_rules(request, |rules, caller, _| rules.status(caller));
         let (_, header, (enabled, auth_revision)) = status.await?;
         Ok(Response::new(AuthStatusResponse {
             header,
@@ -213,13 +216,13 @@ impl<B: Backend> Auth for AuthService<B> {
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if !user.options.is_some_and(|options| options.no_password) {
-            request.get_mut().hashed_password = self.hash(&request, password).await?;
+            request.get_mut().hashed_password = self.hash_new_password(&request, password).await?;
         }
-        self.change(request, Change::UserAdd).await
+        self.propose_change(request, Change::UserAdd).await
     }
 
     async fn user_get(&self, request: Request<AuthUserGetRequest>) -> Reply<AuthUserGetResponse> {
-        let roles = self.query(request, |rules, caller, request| {
+        let roles = self.query_rules(request, |rules, caller, request| {
             rules.user_roles(caller, &request.name)
         });
         let (group, header, roles) = roles.await?;
@@ -233,7 +236,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthUserListRequest>,
     ) -> Reply<AuthUserListResponse> {
-        let users = self.query(request, |rules, caller, _| rules.users(caller));
+        let users = self.query_rules(request, |rules, caller, _| rules.users(caller));
         let (group, header, users) = users.await?;
         self.gate
             .answers()
@@ -244,7 +247,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthUserDeleteRequest>,
     ) -> Reply<AuthUserDeleteResponse> {
-        self.change(request, Change::UserDelete).await
+        self.propose_change(request, Change::UserDelete).await
     }
 
     async fn user_change_password(
@@ -257,31 +260,32 @@ impl<B: Backend> Auth for AuthService<B> {
             let checked = password::check(&user.hashed_password); // a hash supplied by the client, as in etcd
             checked.map_err(|refusal| refused(Refusal::Auth(refusal)))?;
         } else {
-            request.get_mut().hashed_password = self.hash(&request, password).await?;
+            request.get_mut().hashed_password = self.hash_new_password(&request, password).await?;
         }
-        self.change(request, Change::UserChangePassword).await
+        self.propose_change(request, Change::UserChangePassword)
+            .await
     }
 
     async fn user_grant_role(
         &self,
         request: Request<AuthUserGrantRoleRequest>,
     ) -> Reply<AuthUserGrantRoleResponse> {
-        self.change(request, Change::UserGrantRole).await
+        self.propose_change(request, Change::UserGrantRole).await
     }
 
     async fn user_revoke_role(
         &self,
         request: Request<AuthUserRevokeRoleRequest>,
     ) -> Reply<AuthUserRevokeRoleResponse> {
-        self.change(request, Change::UserRevokeRole).await
+        self.propose_change(request, Change::UserRevokeRole).await
     }
 
     async fn role_add(&self, request: Request<AuthRoleAddRequest>) -> Reply<AuthRoleAddResponse> {
-        self.change(request, Change::RoleAdd).await
+        self.propose_change(request, Change::RoleAdd).await
     }
 
     async fn role_get(&self, request: Request<AuthRoleGetRequest>) -> Reply<AuthRoleGetResponse> {
-        let perm = self.query(request, |rules, caller, request| {
+        let perm = self.query_rules(request, |rules, caller, request| {
             rules.permissions(caller, &request.role)
         });
         let (group, header, perm) = perm.await?;
@@ -294,7 +298,7 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthRoleListRequest>,
     ) -> Reply<AuthRoleListResponse> {
-        let roles = self.query(request, |rules, caller, _| rules.roles(caller));
+        let roles = self.query_rules(request, |rules, caller, _| rules.roles(caller));
         let (group, header, roles) = roles.await?;
         self.gate
             .answers()
@@ -305,21 +309,23 @@ impl<B: Backend> Auth for AuthService<B> {
         &self,
         request: Request<AuthRoleDeleteRequest>,
     ) -> Reply<AuthRoleDeleteResponse> {
-        self.change(request, Change::RoleDelete).await
+        self.propose_change(request, Change::RoleDelete).await
     }
 
     async fn role_grant_permission(
         &self,
         request: Request<AuthRoleGrantPermissionRequest>,
     ) -> Reply<AuthRoleGrantPermissionResponse> {
-        self.change(request, Change::RoleGrantPermission).await
+        self.propose_change(request, Change::RoleGrantPermission)
+            .await
     }
 
     async fn role_revoke_permission(
         &self,
         request: Request<AuthRoleRevokePermissionRequest>,
     ) -> Reply<AuthRoleRevokePermissionResponse> {
-        self.change(request, Change::RoleRevokePermission).await
+        self.propose_change(request, Change::RoleRevokePermission)
+            .await
     }
 }
 

@@ -1,10 +1,10 @@
 //! `etcdserverpb.Cluster`: lists and changes the members of a group.
 //!
-//! A node runs in one of two modes. As an *etcd member*, it replaces a member of an etcd cluster and serves one group, and
-//! `mode().member()` returns its etcd settings. As a *host*, it serves many groups.
+//! A node runs in one of two modes. In *etcd mode*, it replaces a member of an etcd cluster and serves one group, and
+//! `mode().member()` returns its etcd settings. In *multi-group mode*, it serves many groups.
 //!
 //! As in etcd, a member is added before its process starts. Such an *unstarted* member is stored as a learner. Its node id encodes
-//! whether the member becomes a voter once it runs ([`Invitation`]).
+//! whether the member becomes a voter once it runs ([`Invitation`]). Clients see such a future voter as a voter from the start.
 
 mod reach;
 
@@ -70,7 +70,7 @@ impl<B: Backend> ClusterService<B> {
     fn origin<T>(&self, request: &Request<T>) -> Result<RequestOrigin, Status> {
         let authority = request.extensions().get::<Authority>();
         let authority = authority.map(|Authority(name)| name.clone());
-        let selection = self.selection(request, authority.as_deref())?;
+        let selection = self.group_selection(request, authority.as_deref())?;
         Ok(RequestOrigin {
             authority,
             selection,
@@ -78,7 +78,7 @@ impl<B: Backend> ClusterService<B> {
     }
 
     /// Returns how the client has selected its group.
-    fn selection<T>(
+    fn group_selection<T>(
         &self,
         request: &Request<T>,
         authority: Option<&str>,
@@ -88,7 +88,7 @@ impl<B: Backend> ClusterService<B> {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));
         }
-        // An etcd member has only one group, so every address selects that group.
+        // In etcd mode the node has only one group, so every address selects that group.
         if self.gate.mode().sole_group().is_some() {
             return Ok(GroupSelection::Explicit);
         }
@@ -114,7 +114,7 @@ impl<B: Backend> ClusterService<B> {
         Ok(GroupSelection::Default(self.gate.configured_default()?))
     }
 
-    /// Returns the members in etcd's form. A witness votes but stores no data, and serves no client, so it has no client URL.
+    /// Returns the members as etcd's `Member` messages. A witness votes but stores no data, and serves no client, so it has no client URL.
     fn members(&self, membership: &Membership, origin: &RequestOrigin) -> Vec<Member> {
         let own_id = self.operations.node.about.node;
         // A peer's entry has the name and the addresses that the peer advertises.
@@ -132,16 +132,17 @@ impl<B: Backend> ClusterService<B> {
             Some(format!("{scheme}://{address}"))
         };
         let members = membership.members.iter();
-        let to_etcd_member = |(&node, member): (&NodeId, &membership::Member)| {
+        let to_member_message = |(&node, member): (&NodeId, &membership::Member)| {
             let is_unstarted = is_unstarted(membership, node);
-            // An etcd member advertises its configured name and client URLs. A host is named after its id, and its client URL
-            // depends on how the client has selected the group.
+            // In etcd mode, each node advertises its configured name and client URLs. In multi-group mode, a node is named after its
+            // id, and its client URL depends on how the client has selected the group.
             let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
                 // As in etcd, an unstarted member has no name and no client URL.
                 _ if is_unstarted => Default::default(),
-                (Some(settings), _) if node == own_id => {
-                    (settings.name.clone(), settings.client_urls.clone())
-                }
+                (Some(etcd_settings), _) if node == own_id => (
+                    etcd_settings.name.clone(),
+                    etcd_settings.client_urls.clone(),
+                ),
                 (Some(_), peer) => peer
                     .map(|peer| (peer.name.clone(), peer.client_urls.clone()))
                     .unwrap_or_default(),
@@ -159,16 +160,16 @@ impl<B: Backend> ClusterService<B> {
                 is_learner: member.role == MemberRole::Learner && !will_vote,
             }
         };
-        members.map(to_etcd_member).collect()
+        members.map(to_member_message).collect()
     }
 
     /// Returns the peer URLs that `node` advertises, if they include `stored`, its address in the group's membership. Otherwise
     /// returns `stored` with the scheme that this node uses for its peers.
     fn peer_urls(&self, node: NodeId, stored: &PeerAddress, peer: Option<&Entry>) -> Vec<String> {
-        let etcd_member = self.gate.mode().member();
-        let advertised = match etcd_member {
-            Some(etcd_member) if node == self.operations.node.about.node => {
-                &etcd_member.peer_urls[..]
+        let etcd_settings = self.gate.mode().member();
+        let advertised = match etcd_settings {
+            Some(etcd_settings) if node == self.operations.node.about.node => {
+                &etcd_settings.peer_urls[..]
             }
             _ => peer.map_or(&[][..], |peer| &peer.peer_urls),
         };
@@ -179,10 +180,10 @@ impl<B: Backend> ClusterService<B> {
         {
             return advertised.to_vec();
         }
-        // The scheme is `https` if this node has a certificate for peers. On an etcd member with configured peer listeners, at
+        // The scheme is `https` if this node has a certificate for peers. In etcd mode with configured peer listeners, at
         // least one listener must also use TLS.
-        let ports = etcd_member
-            .map(|etcd_member| &etcd_member.peer_ports)
+        let ports = etcd_settings
+            .map(|etcd_settings| &etcd_settings.peer_ports)
             .filter(|ports| !ports.listeners.is_empty());
         let has_tls = self.operations.node.transport.certificate().is_some()
             && ports.is_none_or(PeerPorts::has_tls);
@@ -191,21 +192,21 @@ impl<B: Backend> ClusterService<B> {
 
     /// Parses peer URLs, checks that no other member uses them, and returns the address to store.
     ///
-    /// Only a node that runs as an etcd member accepts several URLs. Only the first URL is stored.
+    /// Several URLs, and Unix socket URLs, are accepted only in etcd mode. Only the first URL is stored.
     fn parse_unused_peer_urls(
         &self,
         group: GroupId,
         urls: &[String],
         updated_member: Option<NodeId>,
     ) -> Result<PeerAddress, Status> {
-        let is_etcd_member = self.gate.mode().member().is_some();
+        let is_etcd_mode = self.gate.mode().member().is_some();
         let parse = |url: &String| match socket::parse_unix_url(url) {
-            Some((address, _)) if is_etcd_member && address.is_well_formed() => Some(address),
-            _ => peer_address(url),
+            Some((address, _)) if is_etcd_mode && address.is_well_formed() => Some(address),
+            _ => parse_http_peer_url(url),
         };
         let addresses: Option<Vec<_>> = urls.iter().map(parse).collect();
         let addresses = addresses
-            .filter(|addresses| addresses.len() == 1 || (is_etcd_member && !addresses.is_empty()));
+            .filter(|addresses| addresses.len() == 1 || (is_etcd_mode && !addresses.is_empty()));
         let mut addresses = addresses
             .ok_or_else(|| Status::invalid_argument("etcdserver: given member URLs are invalid"))?;
         addresses
@@ -216,21 +217,22 @@ impl<B: Backend> ClusterService<B> {
 
     /// Returns this node's client address for a member list.
     ///
-    /// This is normally the address that the client used, which may lead through a proxy. However, etcd 3.5 clients
-    /// send their first endpoint as the authority to every node. If the authority is a peer's address, this node's
-    /// advertised address is returned.
+    /// The result is normally the request's *authority*: the address that the client used, which may lead through a proxy. However,
+    /// etcd 3.5 clients send their first endpoint as the authority to every node. An authority that is another node's client address
+    /// is therefore replaced by this node's advertised address.
     fn own_address(&self, origin: &RequestOrigin, peers: &BTreeMap<u32, Entry>) -> String {
         let Some(authority) = &origin.authority else {
             return self.operations.node.about.api_address.clone();
         };
-        let mut peer_addresses = peers
+        let mut client_addresses_of_peers = peers
             .values()
             .filter_map(|peer| origin.selection.address_at(peer));
-        let is_peer_address = peer_addresses.any(|address| address.eq_ignore_ascii_case(authority));
+        let authority_names_peer =
+            client_addresses_of_peers.any(|address| address.eq_ignore_ascii_case(authority));
         let own_entry = self.operations.node.gate.backend().own_entry();
         let advertised = own_entry.and_then(|own_entry| origin.selection.address_at(&own_entry));
         advertised
-            .filter(|_| is_peer_address)
+            .filter(|_| authority_names_peer)
             .unwrap_or_else(|| authority.clone())
     }
 
@@ -256,15 +258,14 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
-    /// Refuses to promote a voter or an unstarted member. The error texts are etcd's, because etcd's clients retry
-    /// until a learner has caught up.
+    /// Refuses to promote a voter or an unstarted member. The error texts are etcd's, because etcd's clients recognize `NOT_IN_SYNC`,
+    /// and retry until the learner has caught up.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
         let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
         let is_unstarted = is_unstarted(&membership, node);
-        let refusal = if is_voter
-            || (is_unstarted && Invitation::of(node.get()) == Some(Invitation::Voter))
-        {
+        let will_vote = is_unstarted && Invitation::of(node.get()) == Some(Invitation::Voter);
+        let refusal = if is_voter || will_vote {
             "etcdserver: can only promote a learner member"
         } else if is_unstarted {
             NOT_IN_SYNC
@@ -284,7 +285,7 @@ impl<B: Backend> ClusterService<B> {
 }
 
 /// Parses a peer URL of the form `http(s)://HOST:PORT`.
-fn peer_address(url: &str) -> Option<PeerAddress> {
+fn parse_http_peer_url(url: &str) -> Option<PeerAddress> {
     let url: Uri = url.trim().parse().ok()?;
     let is_bare_http_url = matches!(url.scheme_str(), Some("http" | "https")) && url.path() == "/";
     let port = url

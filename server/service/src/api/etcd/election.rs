@@ -88,7 +88,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let ProclaimRequest { leader, value } = request.into_inner();
         let (name, entry) = entry_of(leader)?;
         let queue = WaitQueue::new(gate, group, credentials, &name);
-        let header = queue.change(&entry, value).await?;
+        let header = queue.set_value(&entry, value).await?;
         // etcd returns this error both if another candidate leads and if there is no leader.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
         Ok(Response::new(ProclaimResponse { header }))

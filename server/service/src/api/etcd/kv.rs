@@ -4,7 +4,10 @@
 //! rate limit, then until the replica has applied the entries that it must see (the read barrier), and then reads the local state.
 //!
 //! Each response reserves its size in a memory budget until the client has received it. Slow clients therefore cannot exhaust the
-//! node's memory.
+//! node's memory. `Gate::answers` returns that budget, and `counted` ties a reservation to its response.
+//!
+//! `Gate::ticket` waits for the group's rate limit, and returns a `Permit`. The permit records the request's cost and trace, and names
+//! its *lane*: the queue for this kind of work. `Permit::succeed` ends the request with the size of its response.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
@@ -62,18 +65,19 @@ impl<B: Backend> KvService<B> {
         let request = request.into_inner();
         // A range in key order is read part by part. Any other order needs the whole result first.
         if is_in_key_order(&request) {
+            // A first read only counts the keys. Its response has the header and the count, and later becomes the final part.
             let count_request = RangeRequest {
                 count_only: true,
                 ..request.clone()
             };
             let (final_part, _) = service
-                .read(group, credentials.clone(), count_request)
+                .read_range(group, credentials.clone(), count_request)
                 .await?;
             return Ok(produce(|sink| {
                 service.read_parts(group, credentials, request, final_part, sink)
             }));
         }
-        let (full_response, reservation) = service.read(group, credentials, request).await?;
+        let (full_response, reservation) = service.read_range(group, credentials, request).await?;
         Ok(produce(|sink| async move {
             for part in split_into_parts(full_response) {
                 sink.send(stream_message(part), reservation.clone()).await;
@@ -83,7 +87,7 @@ impl<B: Backend> KvService<B> {
     }
 
     /// Validates and runs a range read. Returns the response with its reservation in the memory budget.
-    async fn read(
+    async fn read_range(
         &self,
         group: GroupId,
         credentials: Credentials,
@@ -106,16 +110,13 @@ impl<B: Backend> KvService<B> {
         mut final_part: RangeResponse,
         sink: Sink<RangeStreamResponse>,
     ) -> Result<(), Status> {
-        // `more` is true if a limit is set, and the range has more keys than that.
-        final_part.more = (1..final_part.count).contains(&request.limit);
+        final_part.more = request.limit > 0 && final_part.count > request.limit;
         // All parts are read at one revision. If the client names none, the revision of the count is used.
         if request.revision <= 0 {
             request.revision = final_part.header.unwrap_or_default().revision;
         }
         loop {
             let bytes = request.encoded_len();
-            // `ticket` waits for the group's rate limit. The permit records the request's cost, and names its lane: the queue for
-            // this kind of work.
             let mut permit = self
                 .gate
                 .ticket(group, &credentials, Kind::Scan, bytes)
@@ -187,7 +188,7 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // `range_now` returns `None` instead of blocking. `answers` is the memory budget for responses.
+        // `range_now` returns `None` instead of blocking. A read that fails here, or exceeds the budget, is repeated on a thread.
         let from_memory =
             self.gate
                 .backend()
@@ -222,12 +223,13 @@ impl<B: Backend> KvService<B> {
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
-        // `stamp` records the end of stages in the request's trace, which has the stages of a write. A read skips `Log` and
-        // `Apply`, so each of these two ends together with the stage before it.
+        // `stamp` marks stages of the request's trace as ended. Every trace has the stages of a write, so a read records `Log` and
+        // `Apply` with zero duration. Its wait for the barrier counts as `Peers`.
         permit.stamp(&[Stage::Admission, Stage::Log]);
         let read_index = self.gate.barrier(group, is_serializable).await?;
         permit.stamp(&[Stage::Peers, Stage::Apply]);
-        // A scan waits for the rate limit again, because the cost of earlier scans may have become known only now.
+        // A scan's cost is known only after it has run. Other scans may have exhausted the rate limit during the barrier, so a scan
+        // waits for that limit again.
         permit.before_reading().await?;
         Ok(read_index)
     }
@@ -239,9 +241,9 @@ impl<B: Backend> KvService<B> {
         credentials: &Credentials,
         request: command::Request,
     ) -> Reply<A> {
-        // Any response may be large, except that of a put without `prev_kv`. The memory budget is checked before the proposal,
-        // because the write cannot be undone afterwards.
-        if !matches!(&request, command::Request::Put(put) if !put.prev_kv) {
+        let has_small_response = matches!(&request, command::Request::Put(put) if !put.prev_kv);
+        // The memory budget is checked before the proposal, because the write cannot be undone afterwards.
+        if !has_small_response {
             self.gate.answers().check_reserve(group)?;
         }
         let response = self.gate.propose(group, credentials, request).await?;
@@ -268,15 +270,15 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // Refuse a transaction that would visit too many keys. `reach` lists the transaction's key ranges, and `work` fails if
-        // they are too large.
-        if let Some(reach) = self
+        // Refuse a transaction that would visit too many keys. `reach_of_consulted` lists the key ranges of a read-only transaction,
+        // and `work` fails if they are too large.
+        if let Some(key_ranges) = self
             .gate
             .backend()
             .machine()
             .reach_of_consulted(group, request)
         {
-            self.gate.work(group, &reach).await?;
+            self.gate.work(group, &key_ranges).await?;
         }
         let request = request.clone();
         let result = self.gate.read_in_lane(
@@ -292,7 +294,6 @@ impl<B: Backend> KvService<B> {
         Ok(response.map(|mut response| {
             self.gate.sign_for(group, &mut response.header);
             permit.succeed(response.encoded_len());
-            // `counted` keeps the memory reserved until the reply is sent.
             counted(response, reservation)
         }))
     }
@@ -327,7 +328,7 @@ impl<B: Backend> Kv for KvService<B> {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
         let (service, group, credentials) = self.enter(&request)?;
         let (response, reservation) = service
-            .read(group, credentials, request.into_inner())
+            .read_range(group, credentials, request.into_inner())
             .await?;
         Ok(counted(response, reservation))
     }
@@ -398,7 +399,7 @@ fn split_into_parts(mut full_response: RangeResponse) -> impl Iterator<Item = Ra
         .peekable();
     let mut final_part = Some(full_response);
     std::iter::from_fn(move || {
-        final_part.as_ref()?;
+        final_part.as_ref()?; // the iteration ends once the final part was taken
         let mut part = Vec::new();
         let mut bytes = 0;
         while bytes < PART_BYTES

@@ -2,6 +2,11 @@
 //!
 //! Requests reach a group through the [`Gate`]. `Gate::admit` checks the caller's permission and returns the selected group.
 //! `Gate::ask` queries the local state machine.
+//!
+//! A group's alarms have three sources:
+//! - A client raises a *client alarm* through the `Alarm` call. It is stored in the group's options until a client disarms it.
+//! - A node raises CORRUPT for a member whose state differs from the others. That alarm is stored too, but apart from the options.
+//! - A node reports NOSPACE while its disk is full or the group's quota is exhausted. That alarm is not stored, and ends by itself.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,8 +76,8 @@ impl<B: Backend> MaintenanceService<B> {
         Ok(found.ok_or(BackendError::UnknownGroup(group))?)
     }
 
-    /// Returns all active alarms of a group.
-    async fn alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
+    /// Returns a group's active alarms from all three sources, without duplicates.
+    async fn active_alarms(&self, group: GroupId) -> Result<Vec<AlarmMember>, Status> {
         let corrupt = self
             .gate
             .ask(group, move |machine| machine.corrupt_members(group));
@@ -86,13 +91,8 @@ impl<B: Backend> MaintenanceService<B> {
             alarm: AlarmType::Nospace as i32,
         };
         let mut alarms = self.client_alarms(group).await?;
-        for alarm in self
-            .gate
-            .is_full(group)
-            .then_some(no_space)
-            .into_iter()
-            .chain(corrupt)
-        {
+        let no_space = self.gate.is_full(group).then_some(no_space);
+        for alarm in no_space.into_iter().chain(corrupt) {
             if !alarms.contains(&alarm) {
                 alarms.push(alarm);
             }
@@ -139,9 +139,6 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     type SnapshotStream = BoxStream<SnapshotResponse>;
 
     /// Lists, raises or disarms alarms.
-    ///
-    /// A full disk or an exhausted quota is reported as etcd's NOSPACE alarm. That alarm ends by itself when space is free again,
-    /// and needs no disarming. CORRUPT and the alarms that clients raise are stored in the group's state.
     async fn alarm(&self, request: Request<AlarmRequest>) -> Reply<AlarmResponse> {
         let is_get = request.get_ref().action == AlarmAction::Get as i32;
         // Any authenticated ("known") user may list the alarms.
@@ -151,20 +148,22 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         // Check again, because catching up may have applied new access rules.
         self.gate.admit(&request, permission).await?;
         let request = request.into_inner();
-        let alarm = AlarmMember {
+        let requested = AlarmMember {
             member_id: request.member_id,
             alarm: request.alarm,
         };
-        let is_raised_by_client = self.client_alarms(group).await?.contains(&alarm);
-        let mut alarms = self.alarms(group).await?;
+        let is_client_alarm = self.client_alarms(group).await?.contains(&requested);
+        let mut alarms = self.active_alarms(group).await?;
+        // `alarms` starts as all active alarms. Each arm reduces or replaces it with the alarms that the response lists.
         match AlarmAction::try_from(request.action) {
             // The alarm type `None` selects all alarms.
-            Ok(AlarmAction::Get) => alarms
-                .retain(|alarm| [AlarmType::None as i32, alarm.alarm].contains(&request.alarm)),
+            Ok(AlarmAction::Get) => alarms.retain(|active| {
+                request.alarm == AlarmType::None as i32 || active.alarm == request.alarm
+            }),
             // The alarm type `None` activates nothing, so the response is empty.
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
-            // Raise an alarm, or disarm an alarm that a client has raised. `change_options` proposes the change to the log.
-            Ok(action) if action == AlarmAction::Activate || is_raised_by_client => {
+            // Raise an alarm, or disarm a client alarm. `change_options` proposes the change to the log.
+            Ok(action) if action == AlarmAction::Activate || is_client_alarm => {
                 match self
                     .gate
                     .change_options(group, OptionChange::Alarm(request))
@@ -174,15 +173,15 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     _ => return Err(BackendError::Timeout.into()),
                 }
             }
-            // Disarm a CORRUPT alarm that a node has raised.
-            Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&alarm) => {
+            // Only `Deactivate` reaches the next two arms. The first disarms a CORRUPT alarm that a node has raised.
+            Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&requested) => {
                 let disarm = command::Request::Alarm(request);
                 return Ok(Response::new(
                     self.gate.propose(group, &Credentials::None, disarm).await?,
                 ));
             }
-            // No stored alarm can be disarmed. The response lists the requested alarm if that alarm is active.
-            Ok(_) => alarms.retain(|active| *active == alarm),
+            // The requested alarm is not stored, so there is nothing to disarm. The response lists it if it is active, as NOSPACE can be.
+            Ok(_) => alarms.retain(|active| *active == requested),
             Err(_) => {
                 return Err(Status::invalid_argument(
                     "multiraft: the action is none of GET, ACTIVATE and DEACTIVATE",
@@ -197,7 +196,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     async fn status(&self, request: Request<StatusRequest>) -> Reply<StatusResponse> {
         let group = self.gate.admit(&request, Need::Known).await?;
         let replica = self.replica_status(group).await?;
-        let alarms = self.alarms(group).await?;
+        let alarms = self.active_alarms(group).await?;
         let alarms = alarms.into_iter().map(alarm_text);
         let size = self.gate.ask(group, move |machine| machine.size(group));
         let (revision, bytes) = size.await?;
@@ -265,9 +264,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        // If the client chose the group by name, the read barriers (waits before a read) of this gate fail once the group has lost
-        // that name.
-        let gate = self.gate.for_call(&request)?;
+        // `call_gate` serves only this call. Its read barriers (waits before a read) fail if the client chose the group by a name that
+        // the group has since lost.
+        let call_gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         // Only an operator may take a snapshot without a quorum, because the replica may then have outdated access rules.
         // On a node that replaces an etcd member, the user `root` is the operator. On other nodes, the caller needs the operator
@@ -280,9 +279,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .is_ok());
         // The log index that the snapshot must include. For an operator, the local state suffices if the group has no leader.
         let index = if is_operator {
-            gate.export_barrier(group).await?.index
+            call_gate.export_barrier(group).await?.index
         } else {
-            gate.barrier(group, LINEARIZABLE).await?
+            call_gate.barrier(group, LINEARIZABLE).await?
         };
         self.gate.admit(&request, Need::Root).await?; // check again: a lagging replica may have applied new rules
         if self.gate.is_corrupt(group).await {
@@ -330,7 +329,9 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         Ok(Response::new(MoveLeaderResponse { header }))
     }
 
-    /// Downgrades are not supported, so cancelling one always succeeds. As in etcd 3.7, any target version but 3.6 is invalid.
+    /// Refuses every downgrade. Cancelling always succeeds, because no downgrade can be in progress.
+    ///
+    /// As in etcd 3.7, only 3.6 is a valid target version. That target is refused as unimplemented, and any other as invalid.
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Reply<DowngradeResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
         let request = request.into_inner();

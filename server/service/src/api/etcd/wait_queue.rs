@@ -5,6 +5,9 @@
 //! the holder is its leader.
 //!
 //! The keys are ordinary keys, so clients that implement etcd's locking protocol themselves join the same queue.
+//!
+//! A call that is cancelled while it waits *leaves* the queue: a background task deletes its key. On each node, a *permit* for each key
+//! lets only one call at a time join or leave. Otherwise a cancelled call could delete the key that the client's retry has just found.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -92,21 +95,23 @@ impl<B: Backend> WaitQueue<B> {
             lease,
             ..PutRequest::default()
         };
+        // The revision is set after the transaction. Until then it is 0, which is the create revision of an absent key.
         let mut entry = QueueEntry { key, revision: 0 };
-        // The transaction creates the key if it is absent (create revision 0), and otherwise reads it.
+        let is_key_absent = has_create_revision(&entry);
+        // The transaction creates the key if it is absent, and otherwise reads it.
         let txn = command::Request::Txn(TxnRequest {
             failure: single_op(Request::RequestRange(get(&entry.key))),
-            ..txn_if(entry_exists(&entry), Request::RequestPut(put))
+            ..txn_if(is_key_absent, Request::RequestPut(put))
         });
-        // Only one call on this node may join or leave with a given key at a time. Otherwise an earlier, cancelled call could
-        // delete the entry that this call has just found.
         let permit = self
             .gate
             .wait_queue_permits
             .take(self.permit_id(&entry))
             .await;
-        // A proposal cannot be withdrawn, so it runs in a task that outlives a cancelled call. The task's `Waiter` is then dropped,
-        // and so leaves the queue. `cancellation.closed()` completes when this call is dropped.
+        // A proposal cannot be withdrawn, so it runs in a task that outlives a cancelled call. If the call is cancelled:
+        // 1. `_dropped_on_cancel` is dropped, so `cancellation.closed()` completes;
+        // 2. `propose_unless` gives up if it has not proposed yet;
+        // 3. otherwise the task creates a `Waiter` that nobody receives, and dropping that waiter leaves the queue.
         let (mut cancellation, _dropped_on_cancel) = oneshot::channel::<()>();
         let joining = tokio::spawn(async move {
             let mut response: TxnResponse = self
@@ -139,7 +144,7 @@ impl<B: Backend> WaitQueue<B> {
         if let Some(value) =
             value.filter(|value| existing.is_some_and(|existing| existing.value != value))
         {
-            waiter.queue.change(&waiter.entry, value).await?;
+            waiter.queue.set_value(&waiter.entry, value).await?;
         }
         Ok(waiter)
     }
@@ -147,8 +152,8 @@ impl<B: Backend> WaitQueue<B> {
     /// Returns the id of the permit that a call needs to join or leave the queue with this entry's key.
     fn permit_id(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        // A call without credentials is refused only after it has taken its permit. Such a call gets a separate id, so that it cannot
-        // block the call of an authenticated user.
+        // If authentication is enabled, a call without credentials is refused only by its transaction, while it holds its permit.
+        // Such a call gets a separate id, so that it cannot block the call of an authenticated user.
         let is_anonymous = matches!(self.credentials, Credentials::None);
         (self.group, hasher.hash_one((&entry.key, is_anonymous)))
     }
@@ -192,14 +197,15 @@ impl<B: Backend> WaitQueue<B> {
                 count_only: true,
                 ..self.one_entry_request(SortOrder::None)
             };
-            // `range_now` reads only memory. It returns `None` if it would block, or would visit many keys, such as deleted keys. In
-            // that case any change in the group ends the wait.
+            // `range_now` reads only memory. It returns `None` if it would block, or would visit many keys, such as deleted keys. The
+            // queue then counts as empty only while the group has no new revision. The clone never marks a revision as seen, so it
+            // reports any revision since the start of the wait.
             let revisions_at_start = revisions.clone();
             let is_queue_empty = |machine: &KvMachine| {
                 let from_memory =
                     machine.range_now(self.group, Index::ZERO, &self.credentials, &any_entry);
                 Some(match from_memory {
-                    Some(found) => found.is_ok_and(|found| found.count == 0),
+                    Some(result) => result.is_ok_and(|range| range.count == 0),
                     None => matches!(revisions_at_start.has_changed(), Ok(false)),
                 })
             };
@@ -249,7 +255,7 @@ impl<B: Backend> WaitQueue<B> {
     }
 
     /// Changes the value of an entry. Returns `None` if the entry does not exist any more.
-    pub async fn change(
+    pub async fn set_value(
         &self,
         entry: &QueueEntry,
         value: Bytes,
@@ -261,25 +267,31 @@ impl<B: Backend> WaitQueue<B> {
             ..PutRequest::default()
         };
         let response = self
-            .txn(entry_exists(entry), Request::RequestPut(put))
+            .propose_if(has_create_revision(entry), Request::RequestPut(put))
             .await?;
         Ok(response.header.filter(|_| response.succeeded))
     }
 
-    /// Deletes an entry.
+    /// Deletes an entry at its client's request, even if it is the holder.
     pub async fn resign(&self, entry: &QueueEntry) -> Result<Option<ResponseHeader>, Status> {
-        Ok(self.txn(entry_exists(entry), delete(entry)).await?.header)
+        Ok(self
+            .propose_if(has_create_revision(entry), delete(entry))
+            .await?
+            .header)
     }
 
     /// Deletes the entry of a cancelled call, but only while that entry has a predecessor. Otherwise:
     /// 1. a client cancels its call;
-    /// 2. it retries with the same lease, and gets the lock;
-    /// 3. the first call deletes the entry, and another client gets the lock too.
+    /// 2. it retries with the same lease, finds the same entry, and gets the lock;
+    /// 3. the first call deletes that entry, and another client gets the lock too.
+    ///
+    /// The transaction checks that the predecessor still exists. If it is gone, the loop looks for the next predecessor.
     async fn leave(&self, entry: &QueueEntry) -> Result<(), Status> {
         while let Some(ahead) = self.predecessor(entry).await? {
-            let delete_own_entry = Request::RequestTxn(txn_if(entry_exists(entry), delete(entry)));
+            let delete_own_entry =
+                Request::RequestTxn(txn_if(has_create_revision(entry), delete(entry)));
             if self
-                .txn(entry_exists(&ahead), delete_own_entry)
+                .propose_if(has_create_revision(&ahead), delete_own_entry)
                 .await?
                 .succeeded
             {
@@ -339,7 +351,7 @@ impl<B: Backend> WaitQueue<B> {
         Ok(response)
     }
 
-    async fn txn(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
+    async fn propose_if(&self, compare: Compare, then: Request) -> Result<TxnResponse, Status> {
         let txn = command::Request::Txn(txn_if(compare, then));
         self.gate.propose(self.group, &self.credentials, txn).await
     }
@@ -374,8 +386,9 @@ fn delete(entry: &QueueEntry) -> Request {
     })
 }
 
-/// Returns a comparison that holds if the entry still exists. With revision 0, it holds if the key is absent.
-fn entry_exists(entry: &QueueEntry) -> Compare {
+/// Returns a comparison that holds if the key's create revision is `entry.revision`, which means that this entry still exists. With
+/// revision 0, the comparison holds if the key is absent.
+fn has_create_revision(entry: &QueueEntry) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,
         target: CompareTarget::Create as i32,
@@ -385,8 +398,8 @@ fn entry_exists(entry: &QueueEntry) -> Compare {
     }
 }
 
-/// A call that waits in the queue. Dropping a waiter deletes its entry, which would otherwise block the other clients until the
-/// lease expires.
+/// A call that waits in the queue. Dropping a waiter leaves the queue, because its entry would otherwise block the other clients until
+/// the lease expires.
 pub(crate) struct Waiter<B: Backend> {
     queue: Arc<WaitQueue<B>>,
     entry: QueueEntry,
@@ -394,8 +407,8 @@ pub(crate) struct Waiter<B: Backend> {
     is_granted: bool,
     /// The memory for the task that joins or leaves.
     reservation: Arc<Reservation<GroupId>>,
-    /// The permit to join or leave with this entry's key. A call that is cancelled while it joins still holds the permit, and so
-    /// leaves the queue before another call can use the key.
+    /// The permit for this entry's key, or `None` once the join is complete. A call that is cancelled while it joins still holds the
+    /// permit, and so leaves the queue before another call can use the key.
     permit: Option<OwnedSemaphorePermit>,
 }
 

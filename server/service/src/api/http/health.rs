@@ -37,10 +37,11 @@ pub fn router<B: Backend>(gate: Gate<B>, metrics: Arc<Metrics>) -> Router {
         async move |State(gate): State<Gate<B>>, request: Request| match metrics_scope(
             &gate, &request,
         ) {
-            Ok((Some(group), includes_node_series)) => {
-                metrics.group_page(group, includes_node_series).await
-            }
-            Ok((None, _)) => metrics.page().await,
+            Ok(MetricsScope::Group {
+                group,
+                includes_node_series,
+            }) => metrics.group_page(group, includes_node_series).await,
+            Ok(MetricsScope::Node) => metrics.page().await,
             Err(status)
                 if matches!(
                     status.code(),
@@ -94,41 +95,47 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Decides which metrics a request gets. Returns the group, or `None` for the node's page, and whether a group's page includes the
-/// node's series.
+/// The metrics page that a request gets.
+enum MetricsScope {
+    Node,
+    Group {
+        group: GroupId,
+        /// Whether the page also has the node's own series, which describe all its groups.
+        includes_node_series: bool,
+    },
+}
+
+/// Decides which metrics a request gets.
 ///
 /// The node's series need the role `Read`. A client without that role gets only the page of a group whose keys it may access. Such
 /// a client must either be authenticated or select the group.
-fn metrics_scope<B: Backend>(
-    gate: &Gate<B>,
-    request: &Request,
-) -> Result<(Option<GroupId>, bool), Status> {
+fn metrics_scope<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<MetricsScope, Status> {
     let (metadata, extensions) = (metadata_from_query(request)?, request.extensions());
     let is_selected = gate
         .named(&metadata, extensions)
         .is_ok_and(|group_ref| group_ref.is_some());
-    let role = gate.check_role(extensions, Role::Read);
-    let includes_node_series = role.is_ok() && extensions.get::<DedicatedPort>().is_none();
-    match role {
-        // A client with a role that selects no group gets the node's page.
-        Ok(()) if !is_selected && metadata.is_empty() => Ok((None, true)),
+    let role_check = gate.check_role(extensions, Role::Read);
+    let includes_node_series = role_check.is_ok() && extensions.get::<DedicatedPort>().is_none();
+    match role_check {
+        // A client that has the role, and selects no group, gets the node's page. `metadata` is empty unless the query has `group=`.
+        Ok(()) if !is_selected && metadata.is_empty() => Ok(MetricsScope::Node),
         Err(status) if !is_selected && status.code() == Code::Unauthenticated => Err(status),
         // Any other client with a role gets the page of the selected group, or else of the default group.
-        Ok(()) => Ok((
-            Some(gate.group_of_page(&metadata, extensions)?),
+        Ok(()) => Ok(MetricsScope::Group {
+            group: gate.group_of_page(&metadata, extensions)?,
             includes_node_series,
-        )),
+        }),
         // For a client without a role, `resolve` checks that the client may access the group. The callback, which `resolve` runs on
         // a refusal, is not needed here.
-        Err(_) => Ok((
-            Some(gate.resolve(&metadata, extensions, || {})?.group),
-            false,
-        )),
+        Err(_) => Ok(MetricsScope::Group {
+            group: gate.resolve(&metadata, extensions, || {})?.group,
+            includes_node_series: false,
+        }),
     }
 }
 
 async fn health<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
-    if let Some(health) = node_health(&gate, &request) {
+    if let Some(health) = node_health_if_no_group(&gate, &request) {
         return as_json(health);
     }
     let (group, uri) = (group_of(&gate, &request), request.uri().clone());
@@ -142,6 +149,7 @@ pub(super) async fn group_health<B: Backend>(
     group: Result<GroupId, Status>,
     query: Query<'_>,
 ) -> Response {
+    // The group's counters for the metrics.
     let counts = group.as_ref().ok().and_then(|group| gate.counts(*group));
     let check = async {
         let group = group?;
@@ -231,7 +239,7 @@ async fn livez<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Res
 }
 
 async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Response {
-    if let Some(health) = node_health(&gate, &request) {
+    if let Some(health) = node_health_if_no_group(&gate, &request) {
         return as_text(health);
     }
     let (group, uri) = (group_of(&gate, &request), request.uri().clone());
@@ -243,9 +251,14 @@ async fn readyz<B: Backend>(State(gate): State<Gate<B>>, request: Request) -> Re
 
 /// Returns the health of the node itself, which is what a load balancer asks for.
 ///
-/// Returns `None` if the check should apply to a group instead: the request selects a group, a default group exists, or the node is
-/// not registered in a directory (the group that holds the cluster's metadata).
-fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(), Status>> {
+/// Returns `None` if the check should apply to a group instead, which is the case if any of these holds:
+/// - The request selects a group.
+/// - A default group exists.
+/// - The node is not registered in a directory (the group that holds the cluster's metadata).
+fn node_health_if_no_group<B: Backend>(
+    gate: &Gate<B>,
+    request: &Request,
+) -> Option<Result<(), Status>> {
     // The catalog is this node's copy of the cluster's metadata.
     let catalog = gate.backend().records().read();
     let is_selected = gate.selects_group(&metadata_from_query(request).ok()?, request.extensions());
@@ -260,6 +273,7 @@ fn node_health<B: Backend>(gate: &Gate<B>, request: &Request) -> Option<Result<(
     if is_selected || default.is_some_and(exists) {
         return None;
     }
+    // The catalog has a cluster record only if the node is registered.
     catalog.cluster().map(|_| check_node(gate))
 }
 
@@ -268,8 +282,10 @@ pub(super) fn check_node<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     gate.backend().check_useful().map_err(Status::unavailable)
 }
 
-/// Fails if the disk hangs, which a read of an idle group would not detect. A host of many groups fails only if load balancers
-/// should also avoid it. A full disk is reported as an alarm instead, as in etcd.
+/// Checks for a disk that hangs (`Stuck`), which a read of an idle group would not detect.
+///
+/// With such a disk, an etcd member always fails. A host of many groups fails only if `check_node` also fails. A full disk does not
+/// count here: it is reported as an alarm, as in etcd.
 fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     let stuck = NodeCondition::Stuck;
     if gate.backend().condition() != stuck {

@@ -1,8 +1,9 @@
 //! Builds the pages that Prometheus scrapes: one page for the node, and one for each group. Also serves the metrics port, which
 //! offers these pages and the health checks.
 //!
-//! The node's page includes etcd's series only for the default group, which serves the clients that select no group. The number of
-//! series therefore does not grow with the number of groups.
+//! - A group's page has the `etcd_*` series and the call counters of that group.
+//! - The node's page has the node's own series, such as its disk space and the totals over its groups. It has `etcd_*` series only for
+//!   the default group, which serves the clients that select no group. Its size therefore does not grow with the number of groups.
 
 pub(crate) mod cluster;
 pub(crate) mod group;
@@ -41,8 +42,10 @@ use crate::telemetry::process;
 /// The media type of the metrics pages.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// How long the series that count the groups are cached. This is also the timeout for a query to the Raft engine, which may hang.
-const COUNT_PERIOD: Duration = Duration::from_secs(2);
+/// How long the totals over the groups and the cluster's series are cached.
+const CACHE_PERIOD: Duration = Duration::from_secs(2);
+/// The timeout for a query to the Raft engine, which may hang.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The sources of all series on the metrics pages.
 pub struct Metrics {
@@ -54,16 +57,16 @@ pub struct Metrics {
     pub(crate) cluster: cluster::ClusterMetrics,
     /// The measured round-trip times to peers.
     pub(crate) probes: group::Probes,
-    /// The cached series of the groups and of the cluster, with the time at which they were computed.
+    /// The cached totals over the groups and the cached series of the cluster, with the time at which both were computed.
     pub(crate) counted: Mutex<Option<(Instant, [Registry; 2])>>,
 }
 
 impl Metrics {
     /// Returns the node's metrics page with the current values.
     pub async fn page(&self) -> Response {
-        let default =
-            OptionFuture::from(self.default_group().map(|group| self.group_series(group)));
-        let etcd = default.await.flatten().map(|(etcd, _)| etcd);
+        let default_group_series =
+            OptionFuture::from(self.default_group().map(|group| self.etcd_series(group)));
+        let etcd = default_group_series.await.flatten().map(|(etcd, _)| etcd);
         let mut calls = Registry::default();
         self.calls.register(&mut calls);
         self.page_with_node_series(vec![etcd.unwrap_or_default(), calls])
@@ -81,7 +84,7 @@ impl Metrics {
     /// Returns the page of one group. The node's own series describe all groups, so they are included only if
     /// `includes_node_series` is set.
     pub(crate) async fn group_page(&self, group: GroupId, includes_node_series: bool) -> Response {
-        let Some((etcd, counts)) = self.group_series(group).await else {
+        let Some((etcd, counts)) = self.etcd_series(group).await else {
             return (
                 StatusCode::NOT_FOUND,
                 format!("group {group} is not on this node\n"),
@@ -93,14 +96,14 @@ impl Metrics {
         if includes_node_series {
             self.page_with_node_series(vec![etcd, calls]).await
         } else {
-            encode([&etcd, &calls, &process()])
+            encode([&etcd, &calls, &process_series()])
         }
     }
 
     /// Returns a group's `etcd_*` series and its counters, or `None` if this node has no replica of it.
-    async fn group_series(&self, group: GroupId) -> Option<(Registry, Arc<GroupCounts>)> {
+    async fn etcd_series(&self, group: GroupId) -> Option<(Registry, Arc<GroupCounts>)> {
         let counts = self.node.gate.counts(group)?;
-        let replica = timeout(COUNT_PERIOD, self.node.host.status(&[group]))
+        let replica = timeout(ENGINE_TIMEOUT, self.node.host.status(&[group]))
             .await
             .ok()?
             .pop()?;
@@ -114,19 +117,22 @@ impl Metrics {
         let mut cache = self.counted.lock().await;
         if cache
             .as_ref()
-            .is_none_or(|(at, _)| at.elapsed() >= COUNT_PERIOD)
+            .is_none_or(|(at, _)| at.elapsed() >= CACHE_PERIOD)
         {
             // `survey` returns a summary of each local replica.
-            let groups = timeout(COUNT_PERIOD, self.node.host.survey(&[])).await;
-            let groups = groups
-                .map(|groups| self.groups(&groups))
+            let summaries = timeout(ENGINE_TIMEOUT, self.node.host.survey(&[])).await;
+            let totals = summaries
+                .map(|summaries| self.group_totals(&summaries))
                 .unwrap_or_default();
-            *cache = Some((Instant::now(), [groups, self.cluster.registry()]));
+            *cache = Some((Instant::now(), [totals, self.cluster.registry()]));
         }
-        let (node, process) = (self.node(self.node.disk_space().await), process());
-        let groups = cache.iter().flat_map(|(_, groups)| groups);
+        let (node, process) = (
+            self.node_series(self.node.disk_space().await),
+            process_series(),
+        );
+        let cached = cache.iter().flat_map(|(_, registries)| registries);
         encode(
-            groups
+            cached
                 .chain(&others)
                 .chain([&self.registry, &node, &process]),
         )
@@ -155,7 +161,8 @@ impl Metrics {
         };
         // `sole_group` is set if the node runs as a plain etcd member, which serves only one group.
         let sole_group = gate.mode().sole_group();
-        match (uri.path(), group.or(sole_group), self.default_group()) {
+        let selected_group = group.or(sole_group);
+        match (uri.path(), selected_group, self.default_group()) {
             ("/metrics", Some(group), _) => self.group_page(group, sole_group.is_some()).await,
             ("/metrics", None, _) => self.page().await,
             ("/health", Some(group), _) | ("/health", None, Some(group)) => {
@@ -163,6 +170,7 @@ impl Metrics {
             }
             ("/health", None, None) => health::as_json(health::check_node(gate)),
             (_, Some(group), _) => health::checks::page(gate, group, uri).await,
+            // `/livez` and `/healthz` are the same check.
             ("/livez", ..) => self.node_check("/healthz"),
             (path, ..) => self.node_check(path),
         }
@@ -183,7 +191,7 @@ impl Metrics {
     }
 
     /// Returns the series that count this node's groups by their condition.
-    fn groups(&self, groups: &[GroupSummary]) -> Registry {
+    fn group_totals(&self, groups: &[GroupSummary]) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
         let mut register_sum = |name, help, value_of: &dyn Fn(&GroupSummary) -> u64| {
             registry.register(name, help, gauge(groups.iter().map(value_of).sum()));
@@ -269,7 +277,7 @@ impl Metrics {
     }
 
     /// Returns the series of the node's disk, memory, clock and certificates. `disk_space` holds the total and the free bytes.
-    fn node(&self, disk_space: Option<(u64, u64)>) -> Registry {
+    fn node_series(&self, disk_space: Option<(u64, u64)>) -> Registry {
         let mut registry = Registry::with_prefix("multiraft");
         // `build_info` is a gauge, because parsers of Prometheus's classic text format refuse a page with the type `info`.
         let build = Family::<_, Gauge>::default();
@@ -382,7 +390,7 @@ fn gauge(value: u64) -> ConstGauge {
 }
 
 /// Returns Prometheus's standard process metrics. `etcdctl check datascale` reads them.
-fn process() -> Registry {
+fn process_series() -> Registry {
     let mut registry = Registry::with_prefix("process");
     if let Some(bytes) = process::resident_bytes() {
         registry.register("resident_memory_bytes", "Memory in use", gauge(bytes));

@@ -35,15 +35,16 @@ const LOCALHOST: &str = "localhost";
 pub(super) enum GroupSelection {
     /// By gRPC metadata or by the client's certificate. The client sends both to other nodes too, so any address works.
     Explicit,
-    /// By default: the client selected nothing, and uses this default group.
+    /// The client selected nothing, and so uses the queried node's default group, which is this value.
     Default(GroupRef),
-    /// By the group's own port. `None`: the group has lost that port since the client connected.
+    /// By the group's own port. The value is `None` if the group has lost that port since the client connected.
     Port(Option<u16>),
     /// By a host name.
     Host {
         /// The first label of the host name: `orders` in `orders.example.com`.
         label: String,
-        /// The rest of the host name, here `example.com`. `None` if that is the queried node's own host name.
+        /// The rest of the host name, here `example.com`, which other nodes may serve too. It is `None` if that rest is the queried
+        /// node's own host name, which cannot lead to another node.
         shared_domain: Option<String>,
     },
 }
@@ -53,10 +54,13 @@ impl GroupSelection {
     /// there. An [`Entry`] holds the addresses and settings that a peer advertises.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
+        // Each arm either returns the address, or yields the parts of a host name that selects the group.
         let (label, shared_domain) = match self {
-            // The peer has another default group, so a host name must select the client's group. A `default_group` of 0 means
-            // that the peer reports no id.
-            Self::Default(GroupRef::Id(group)) if ![0, group.0].contains(&peer.default_group) => {
+            // In the first two arms, the peer has another default group, so a host name must select the client's group. A
+            // `default_group` of 0 means that the peer reports no id.
+            Self::Default(GroupRef::Id(group))
+                if peer.default_group != 0 && peer.default_group != group.0 =>
+            {
                 (format!("g{group}"), None)
             }
             Self::Default(GroupRef::Name(name)) if *name != peer.default_name => {
@@ -77,8 +81,8 @@ impl GroupSelection {
     }
 }
 
-/// Chooses one of a peer's group domains. The order of preference is: the peer's host name, the client's domain, `localhost` if the
-/// peer has a loopback address, any other.
+/// Chooses one of a peer's group domains. The order of preference is: the peer's host name, the client's domain (`shared_domain`),
+/// `localhost` if the peer has a loopback address, any other.
 fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
     let domains = peer.domains.iter().map(String::as_str);
     let mut domains = domains.filter(|domain| *domain != LOCALHOST);

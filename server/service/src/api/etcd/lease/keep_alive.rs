@@ -3,6 +3,9 @@
 //! etcd's client repeats the request for each lease every half second until it gets a response. Requests are therefore read as
 //! they arrive, and requests for the same lease share one unfinished renewal. Without this sharing, each repetition
 //! would be proposed, and a group that has stalled would never catch up. Each request still gets its own response.
+//!
+//! A renewal first *waits* in a queue, and is then *proposed* to the Raft log. Both stages reserve memory from the group's budget. A
+//! stream that gets no reservation still renews one lease at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -18,7 +21,7 @@ use tonic::Status;
 /// Upper bound for the concurrent renewal proposals of one client.
 pub(super) const MAX_PROPOSALS: usize = 64;
 /// Upper bound for the leases of one client that wait to be proposed. The stream is not read while the bound is reached.
-const MAX_LEASES: usize = 16 << 10;
+const MAX_WAITING_LEASES: usize = 16 << 10;
 /// The memory that a renewal uses while it is proposed.
 const PROPOSAL_BYTES: usize = 4 << 10;
 /// Requests are charged to the rate limit in batches of this size.
@@ -27,8 +30,6 @@ pub(super) const REQUESTS_PER_CHARGE: usize = 128;
 pub(super) type RenewalResult = Result<LeaseKeepAliveResponse, Status>;
 
 /// The pending renewals of one stream. `R` is the memory reservation of a renewal.
-///
-/// A stream that cannot reserve memory still renews one lease at a time.
 struct Renewals<R> {
     /// The number of requests for each waiting lease.
     request_counts: BTreeMap<i64, usize>,
@@ -42,7 +43,7 @@ struct Renewals<R> {
 struct Proposed<R> {
     id: i64,
     task: JoinHandle<RenewalResult>,
-    /// A lower bound for the time at which the leader applies the renewal.
+    /// The time of the proposal. The leader cannot have applied the renewal earlier, so the remaining TTL is counted from here.
     started_at: Instant,
     /// The number of requests that wait for this renewal.
     requests: usize,
@@ -78,14 +79,16 @@ impl<R> Renewals<R> {
 
     /// Waits for the oldest proposal, and returns its result with the number of responses to send.
     ///
-    /// If the renewed TTL has already run out, the number is zero, and the requests wait for another renewal.
-    async fn next(&mut self) -> Option<(RenewalResult, usize)> {
+    /// If the renewal took so long that its TTL has already run out, the number is zero, and the requests wait for another renewal.
+    /// The result is `None` if nothing is proposed.
+    async fn finish_oldest(&mut self) -> Option<(RenewalResult, usize)> {
         let result = (&mut self.proposed.front_mut()?.task).await;
         let mut result = result.unwrap_or_else(|error| {
             let text = format!("the lease may have been renewed: {error}");
             Err(Status::internal(text))
         });
         let mut finished = self.proposed.pop_front()?;
+        // A TTL of zero in the result means that the lease does not exist. The client gets that response unchanged.
         if let Ok(renewed) = &mut result
             && renewed.ttl > 0
         {
@@ -102,7 +105,8 @@ impl<R> Renewals<R> {
 /// Returns the whole seconds that a lease is guaranteed to have left. The client starts its countdown when the response arrives,
 /// so the time that the response has waited, for a leader or behind a slower renewal, is subtracted.
 pub(super) fn seconds_left(ttl: i64, since_renewal: Duration) -> i64 {
-    // The leader keeps a lease for `LEASE_MARGIN` beyond its TTL. The time beyond that margin is rounded up.
+    // The leader keeps a lease for `LEASE_MARGIN` beyond its TTL. Only the time beyond that margin is subtracted, rounded up
+    // to whole seconds.
     let excess = since_renewal.saturating_sub(KvMachine::LEASE_MARGIN);
     ttl.saturating_sub_unsigned(excess.as_secs() + u64::from(excess.subsec_nanos() > 0))
 }
@@ -118,8 +122,8 @@ where
     let mut requests_read = 0_usize;
     requests.then(move |request| {
         requests_read += 1;
-        // The wait runs in a separate task, because the stream is not polled while its client reads no responses. An unpolled
-        // wait would block the other requests that queue for the group's rate limit.
+        // `charge` waits for the rate limit. It runs in a separate task, which the `JoinSet` aborts on drop. Otherwise: 1. the client
+        // stops reading responses; 2. this stream is no longer polled; 3. its wait blocks all others in the rate limit's queue.
         let charging = requests_read
             .is_multiple_of(REQUESTS_PER_CHARGE)
             .then(|| JoinSet::from_iter([charge()]));
@@ -168,27 +172,28 @@ pub(super) async fn keep_alive<F, R>(
         if !has_more_requests && renewals.proposed.is_empty() {
             return;
         }
-        // Reserve memory for one more waiting lease. `reserve` adds a fixed overhead to its argument.
+        // Reserve memory for one more waiting lease. Such a lease needs only the fixed overhead that `reserve` adds to its argument.
         let next_reservation = reserve(0);
         let may_read = has_more_requests
             && (next_reservation.is_some() || renewals.proposed.is_empty())
-            && renewals.waiting.len() < MAX_LEASES;
-        let (result, request_count) = tokio::select! {
+            && renewals.waiting.len() < MAX_WAITING_LEASES;
+        let (result, response_count) = tokio::select! {
             request = requests.next(), if may_read => match request {
                 Some(Ok(request)) => {
                     renewals.add(request.id, next_reservation);
                     continue;
                 }
+                // An error in the request stream is sent once, and ends the call.
                 Some(Err(status)) => (Err(status), 1),
                 None => {
                     has_more_requests = false;
                     continue;
                 }
             },
-            Some(completed) = renewals.next() => completed,
+            Some(completed) = renewals.finish_oldest() => completed,
             () = responses.closed() => return,
         };
-        for _ in 0..request_count {
+        for _ in 0..response_count {
             if responses.send(result.clone()).await.is_err() || result.is_err() {
                 return;
             }

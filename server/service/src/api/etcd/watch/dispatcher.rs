@@ -5,10 +5,11 @@
 //! the wait and the matching revision into the session's inbox. The session then reads the events itself, so a client that does not
 //! read costs the dispatcher nothing.
 //!
-//! The dispatcher's position is the last revision that it has matched. A wait that starts at or before the position is *unsynced*,
-//! as in etcd, and is served by a separate scan of the history.
+//! The dispatcher's *position* is the last revision whose changes it has compared with the waits. As in etcd, there are two kinds of waits:
+//! - A *synced* wait starts after the position, and is compared with each new change.
+//! - An *unsynced* wait starts at a past revision, and is served by a separate scan of the history.
 //!
-//! Invariant: a watcher in [`State::current`] has no matching change from its own revision up to the position.
+//! Invariant: a synced wait has no matching change from its start revision up to the position.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -47,8 +48,8 @@ pub(super) struct Dispatcher {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The last revision that was matched. The value changes only while `state` is locked. Each change of the group notifies the
-    /// receivers, even if the revision stays the same.
+    /// The dispatcher's position. The value changes only while `state` is locked. Each notification from the state machine is passed
+    /// on to the receivers, even if the position stays the same.
     position: watch::Sender<i64>,
     /// Notified when a wait is added to `State::unsynced`.
     has_unsynced: Notify,
@@ -59,11 +60,11 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     /// The waits for changes after the position.
-    current: Index,
+    synced: Index,
     /// The waits that start at a past revision.
     unsynced: Unsynced,
     /// The serial number of the newest wait.
-    serial: u64,
+    last_serial: u64,
 }
 
 /// The keys that changed in a run of consecutive, complete revisions.
@@ -112,16 +113,16 @@ impl Dispatcher {
         self.shared.position.subscribe()
     }
 
-    /// Reports that the group has reached `revision`. The position skips to it if no watcher is waiting.
+    /// Reports that the group has reached `revision`. The position skips to it if there is no synced wait.
     pub fn observe(&self, revision: i64) {
         if revision > *self.shared.position.borrow() {
-            self.shared.skip_to(revision);
+            self.shared.try_skip_to(revision);
         }
     }
 
-    /// Starts a wait for the first change from revision `next` on, and returns the wait's serial number. Returns `None` if the
-    /// dispatcher has already matched revision `next`.
-    pub fn wait(
+    /// Adds a synced wait for the first change from revision `next` on, and returns the wait's serial number. Returns `None` if the
+    /// position has already reached `next`.
+    pub fn add_synced_wait(
         &self,
         range: KeyRange,
         watch_id: i64,
@@ -131,14 +132,20 @@ impl Dispatcher {
         let mut state = self.shared.state.lock();
         (next > *self.shared.position.borrow()).then(|| {
             let wait = state.new_wait(watch_id, next, false);
-            state.current.insert(range, wait, inbox);
+            state.synced.insert(range, wait, inbox);
             wait.serial
         })
     }
 
-    /// Works like [`Self::wait`], for a revision in the past. Without a match, the wait ends when the scan of the history has passed
-    /// the position.
-    pub fn search(&self, range: KeyRange, watch_id: i64, next: i64, inbox: &Arc<Inbox>) -> u64 {
+    /// Adds an unsynced wait, which starts at the past revision `next`, and returns its serial number. Without a match, the wait ends
+    /// when the scan of the history has passed the position.
+    pub fn add_unsynced_wait(
+        &self,
+        range: KeyRange,
+        watch_id: i64,
+        next: i64,
+        inbox: &Arc<Inbox>,
+    ) -> u64 {
         let mut state = self.shared.state.lock();
         let wait = state.new_wait(watch_id, next, true);
         state.unsynced.insert(range, wait, Arc::clone(inbox));
@@ -149,7 +156,7 @@ impl Dispatcher {
     /// Cancels a wait.
     pub fn cancel_wait(&self, range: &KeyRange, serial: u64) {
         let mut state = self.shared.state.lock();
-        state.current.remove(range, serial);
+        state.synced.remove(range, serial);
         state.unsynced.remove(serial);
     }
 
@@ -162,9 +169,9 @@ impl Dispatcher {
 impl State {
     /// Creates a wait with the next serial number.
     fn new_wait(&mut self, watch_id: i64, next: i64, needs_compaction_check: bool) -> Wait {
-        self.serial += 1;
+        self.last_serial += 1;
         Wait {
-            serial: self.serial,
+            serial: self.last_serial,
             watch_id,
             next,
             needs_compaction_check,
@@ -193,10 +200,10 @@ impl Shared {
         self.closed.set(()).ok(); // cannot fail, because only this task sets `closed`
     }
 
-    /// Advances the position without reading the changes, if no watcher waits for new changes. Returns false if a watcher waits.
-    fn skip_to(&self, revision: i64) -> bool {
+    /// Advances the position without reading the changes, if there is no synced wait. Returns whether it has done so.
+    fn try_skip_to(&self, revision: i64) -> bool {
         let state = self.state.lock();
-        let is_unwatched = state.current.is_empty();
+        let is_unwatched = state.synced.is_empty();
         if is_unwatched {
             self.advance(revision);
         }
@@ -216,12 +223,13 @@ impl Shared {
     ) {
         loop {
             let newest = *revisions.borrow_and_update();
-            while !self.skip_to(newest) {
+            while !self.try_skip_to(newest) {
                 let from = *self.position.borrow() + 1;
-                // No compaction check is needed. Each waiting watcher has all its events up to the position, so it may also get
+                // `false` skips the compaction check. Each synced watcher has all its events up to the position, so it may also get
                 // changes that are compacted but still in memory.
                 let keys = reader.read(from, false).await;
-                if !self.dispatch(keys, from, newest) {
+                let should_read_again = self.dispatch(keys, from, newest);
+                if !should_read_again {
                     break;
                 }
             }
@@ -233,17 +241,20 @@ impl Shared {
 
     /// Wakes the watchers that match `keys`, which were read from revision `from` on, and advances the position. Returns whether
     /// the caller should read again: this read has made progress, and changes up to `newest` remain.
+    ///
+    /// `keys` is `None` if the read has failed.
     fn dispatch(&self, keys: Option<ChangedKeys>, from: i64, newest: i64) -> bool {
         let mut state = self.state.lock();
         let position = *self.position.borrow();
         let Some(ChangedKeys { changed, next }) = keys else {
             // The read failed. Each woken session then gets the same error from its own read, and reports it to its client.
-            state.current.wake_all(position + 1);
+            state.synced.wake_all(position + 1);
             self.advance(newest);
             return false;
         };
+        // `observe` may have moved the position during the read.
         for (revision, key) in changed.iter().filter(|(revision, _)| *revision > position) {
-            state.current.wake(*revision, key);
+            state.synced.wake(*revision, key);
         }
         self.advance(next - 1);
         from < next && next <= newest
@@ -252,8 +263,8 @@ impl Shared {
     /// Scans the history for the unsynced watchers, one chunk at a time. The scan alternates between the watcher that is least
     /// behind and the one that is most behind, so a resuming client never waits for a long scan.
     async fn scan_for_unsynced<B: Backend>(&self, reader: &mut Reader<'_, B>) {
-        for is_least_behind in [true, false].into_iter().cycle() {
-            let from = self.state.lock().unsynced.next_scan(is_least_behind);
+        for serves_least_behind in [true, false].into_iter().cycle() {
+            let from = self.state.lock().unsynced.next_scan(serves_least_behind);
             let Some(from) = from else {
                 self.has_unsynced.notified().await;
                 continue;
@@ -288,12 +299,12 @@ struct Reader<'a, B> {
 }
 
 impl<B: Backend> Reader<'_, B> {
-    /// Reads the keys changed from revision `from` on. Returns `None` if that revision is compacted, or if the read fails.
+    /// Reads the keys changed from revision `from` on. Returns `None` if the read fails, or if that revision is compacted. Without
+    /// `needs_compaction_check`, compacted changes are still returned as long as they are in memory.
     async fn read(&mut self, from: i64, needs_compaction_check: bool) -> Option<ChangedKeys> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();
-        // Both calls read only memory, and return `None` if the store is needed. `changes_now` fails if `from` is compacted.
-        // `rest_now` also returns changes that were compacted, as long as they are still in memory.
+        // Both calls read only memory, and return `None` if the store is needed. Only `changes_now` has the compaction check.
         let in_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
@@ -329,6 +340,7 @@ impl<B: Backend> Reader<'_, B> {
                     next: read.next,
                 }))
             });
+            // The first `?` handles a failed read, and the second a compacted revision.
             read.await.ok()??
         };
         self.charge(Cost::of_waking(keys.changed.len())).await;

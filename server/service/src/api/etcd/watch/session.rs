@@ -2,10 +2,13 @@
 //!
 //! The group's [`Dispatcher`] matches changed keys against the watched ranges. Its *position* is the last revision that it has
 //! matched. A watcher without pending events waits at the dispatcher, which wakes it after a match. The watcher is then *active*:
-//! the session reads the group's history for it, and sends the events.
+//! the session reads the group's history for it, and sends the events. Each watcher's `next` is the first revision that it still needs.
 //!
 //! Two limits of the group apply. The rate limit delays the session's work: `pay` charges a cost, and waits for that limit. The
 //! response budget (`Gate::answers`) bounds the memory of responses that clients have not read yet.
+//!
+//! The state machine's methods that end in `_now` read only memory, and return `None` instead of blocking. `Gate::ask_on` runs a query
+//! on a thread that may block on the disk. `Lane::Watches` selects the threads and the rate limit for watches.
 
 mod access;
 mod delivery;
@@ -27,7 +30,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_stream::StreamExt;
 use tonic::{Code, Status, Streaming};
 
-use self::access::Admitted;
+use self::access::PermissionChecks;
 use super::dispatcher::Dispatcher;
 use super::encoding::EncodedResponse;
 use super::watchers::{Watcher, Watchers};
@@ -47,8 +50,17 @@ const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 /// The watch id of responses that concern no watcher, or all watchers.
 const NO_WATCHER: i64 = -1;
 
-/// The error that reports the end of the stream: the client has disconnected, or was sent the final status.
+/// The error that reports the end of the stream: the client has disconnected, or was sent the final status. `Session::end` always
+/// returns this error, so a value that is mapped over its result only satisfies the type checker.
 struct Ended;
+
+/// The outcome of reading changes from the store.
+enum StoreRead {
+    /// The changes, or the compaction revision if the first requested revision is compacted.
+    Done(Result<Changes, CompactedAt>),
+    /// The response budget cannot hold the changes.
+    BudgetExhausted,
+}
 
 /// The state of one watch stream.
 pub(super) struct Session<B> {
@@ -57,12 +69,10 @@ pub(super) struct Session<B> {
     group: GroupId,
     /// Ties the stream to the name by which its client chose the group. The binding *breaks* if the group is renamed or deleted.
     binding: Arc<Binding<B>>,
-    /// The client's credentials.
-    from: Credentials,
+    credentials: Credentials,
     /// The time at which the stream was opened. The client's token is checked against this time.
     opened_at: SystemTime,
-    /// Whether any watcher was created while authentication was disabled.
-    admitted: Admitted,
+    permission_checks: PermissionChecks,
     /// Whether the client has asked for the stream to end when the group has no leader.
     needs_leader: bool,
     responses: mpsc::Sender<Result<EncodedResponse, Status>>,
@@ -75,11 +85,11 @@ pub(super) struct Session<B> {
     /// The dispatcher's position at the last refresh. No later event is sent, so that all watchers reach this common revision.
     position: i64,
     /// Receives each new position of the dispatcher.
-    positions: watch::Receiver<i64>,
-    /// The minimum revision for the progress notification that the client has requested, if one is pending.
+    position_updates: watch::Receiver<i64>,
+    /// Set while a `ProgressRequest` of the client is unanswered. The value is the revision that the position must reach first.
     progress_request: Option<i64>,
     /// Whether any watcher has requested periodic progress notifications.
-    wants_progress: bool,
+    wants_periodic_progress: bool,
     /// Whether the response budget refused the last events.
     is_budget_exhausted: bool,
     /// Measures how long the group has been without a leader.
@@ -95,7 +105,7 @@ impl<B: Backend> Session<B> {
         gate: Gate<B>,
         dispatcher: Arc<Dispatcher>,
         binding: Binding<B>,
-        from: Credentials,
+        credentials: Credentials,
         needs_leader: bool,
         responses: mpsc::Sender<Result<EncodedResponse, Status>>,
     ) -> Self {
@@ -106,27 +116,27 @@ impl<B: Backend> Session<B> {
             pending_cost: PendingCost::default(),
             gate,
             group,
-            from,
+            credentials,
             // `agreed` returns the wall-clock time, checked against the clocks of the peers.
             opened_at: SystemTime::UNIX_EPOCH + multiraft_kv::clock::agreed(),
-            admitted: Admitted::ByRules,
+            permission_checks: PermissionChecks::NoneSkipped,
             needs_leader,
             responses,
             watchers: Watchers::new(Arc::clone(&dispatcher)),
             position: 0,
-            positions: dispatcher.position(),
+            position_updates: dispatcher.position(),
             dispatcher,
             next_id: 0,
             newest: 0,
             progress_request: None,
-            wants_progress: false,
+            wants_periodic_progress: false,
             is_budget_exhausted: false,
             outage: Outage::default(),
         }
     }
 
-    /// Serves the stream until the client disconnects, or must resume at another member. `evicted` reports the second case. It runs
-    /// beside the main loop, so that the stream ends even while a read hangs.
+    /// Serves the stream until the client disconnects, or must resume at another member. `Gate::evicted` completes in the second case.
+    /// It runs beside the main loop, so that the stream ends even while a read hangs.
     pub async fn run(mut self, requests: Streaming<WatchRequest>) {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
@@ -138,11 +148,11 @@ impl<B: Backend> Session<B> {
 
     async fn run_loop(&mut self, mut requests: Streaming<WatchRequest>) {
         let dispatcher = Arc::clone(&self.dispatcher);
-        let mut closed = pin!(dispatcher.closed());
+        let mut group_left_node = pin!(dispatcher.closed());
         // This signal fires each second while the group is out of service on this node.
         let outage_signal = self.gate.alarm(self.group);
+        // The timer checks four times per interval, so that a notification is at most a quarter of an interval late.
         let mut progress_timer =
-            // Four checks per interval, so that a notification is at most a quarter of an interval late.
             tokio::time::interval(self.gate.settings().watch_progress_interval / 4);
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_more_requests = true;
@@ -153,6 +163,7 @@ impl<B: Backend> Session<B> {
                 Ok(has_more_events) => has_more_events,
                 Err(Ended) => return,
             };
+            // An arm that only yields `Ok(())` wakes the loop, so that `send_events` runs again.
             let outcome = tokio::select! {
                 request = requests.next(), if has_more_requests => match request {
                     Some(Ok(request)) => self.on_request(request).await,
@@ -167,11 +178,11 @@ impl<B: Backend> Session<B> {
                 },
                 () = self.responses.closed() => Err(Ended),
                 status = &mut binding_broken => self.end(status).await,
-                () = &mut closed => self.end_elsewhere().await,
+                () = &mut group_left_node => self.end_elsewhere().await,
                 () = self.watchers.woken() => Ok(()),
-                _ = self.positions.changed(), if self.progress_request.is_some() || self.watchers.has_active() => Ok(()),
+                _ = self.position_updates.changed(), if self.progress_request.is_some() || self.watchers.has_active() => Ok(()),
                 () = outage_signal.notified() => self.check_leader().await,
-                _ = progress_timer.tick(), if self.wants_progress => self.send_progress().await,
+                _ = progress_timer.tick(), if self.wants_periodic_progress => self.send_progress().await,
                 () = ready(()), if has_more_events => Ok(()),
             };
             if outcome.is_err() {
@@ -217,9 +228,8 @@ impl<B: Backend> Session<B> {
                 reservation,
             )
         });
-        // `check_reader` returns the reason if the client may not read the watched keys.
-        let refusal = match self.check_reader(&watcher).await? {
-            // For a negative start revision, the error of `check_watcher` takes precedence.
+        let refusal = match self.read_permission_refusal(&watcher).await? {
+            // A missing permission is reported first, except for a negative start revision, which `check_watcher` refuses.
             Some(refusal) if watcher.next >= 0 => Some(refusal),
             _ => self.check_watcher(wanted_id, &watcher).err(),
         };
@@ -234,7 +244,7 @@ impl<B: Backend> Session<B> {
         response.canceled = refusal.is_some();
         response.cancel_reason = refusal.unwrap_or_default();
         if !response.canceled {
-            self.wants_progress |= watcher.wants_progress;
+            self.wants_periodic_progress |= watcher.wants_progress;
             self.watchers.insert(id, watcher);
         }
         self.send(response).await
@@ -268,8 +278,6 @@ impl<B: Backend> Session<B> {
     /// Updates `newest` with the local replica's current revision.
     async fn update_newest(&mut self) -> Result<(), Ended> {
         let group = self.group;
-        // The state machine's methods that end in `_now` read only memory, and return `None` instead of blocking. `ask_on` uses a
-        // thread that may block on the disk. `Lane::Watches` selects the threads and the rate limit for watches.
         let newest = match self.gate.backend().machine().revision_now(group) {
             Some(newest) => Ok(newest),
             None => {
@@ -291,7 +299,7 @@ impl<B: Backend> Session<B> {
     /// Updates `position` from the dispatcher, and activates the watchers that have a match up to that position. Ends the stream
     /// if the binding is broken, or if authentication was enabled after a watcher was created.
     async fn refresh(&mut self) -> Result<(), Ended> {
-        self.position = *self.positions.borrow_and_update();
+        self.position = *self.position_updates.borrow_and_update();
         self.newest = self.newest.max(self.position);
         let woken_count = self.watchers.collect_woken();
         if woken_count > 0 {
@@ -304,7 +312,7 @@ impl<B: Backend> Session<B> {
     }
 
     /// Sends some events to the watchers that are most behind, and then to those that are least behind. Returns whether more
-    /// events can be sent at once.
+    /// events are ready, so that the caller should call again without waiting.
     ///
     /// If the replica's state was replaced by an older state, a watcher can need revisions that the replica does not have yet. The
     /// result is then false, and the session waits until those revisions arrive through the log.
@@ -348,7 +356,7 @@ impl<B: Backend> Session<B> {
 
     /// Sends the requested progress notification, if all watchers have reached the position.
     async fn respond_to_progress_request(&mut self) -> Result<(), Ended> {
-        let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
+        let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.is_cancelled();
         let synced_count = self
             .watchers
             .iter()
@@ -363,7 +371,8 @@ impl<B: Backend> Session<B> {
         self.send(self.response(NO_WATCHER, self.position)).await
     }
 
-    /// Sends the changes from revision `from` on to the active watchers. Returns whether the session should continue at once.
+    /// Sends the changes from revision `from` on to the active watchers. Returns false if the read has made no progress, so that
+    /// repeating it immediately is useless.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
         let needs_compaction_check = self
@@ -388,13 +397,15 @@ impl<B: Backend> Session<B> {
                 .is_none()
         {
             // The budget has refused the last events, and still cannot hold a full chunk. The read of the store is postponed.
-            return self.wait_for_budget().await;
+            self.wait_for_budget().await?;
+            return Ok(true);
         } else {
             match self.read_store(from, needs_compaction_check).await {
-                Ok(Some(read)) => read,
-                Ok(None) => {
+                Ok(StoreRead::Done(read)) => read,
+                Ok(StoreRead::BudgetExhausted) => {
                     self.is_budget_exhausted = true;
-                    return self.wait_for_budget().await;
+                    self.wait_for_budget().await?;
+                    return Ok(true);
                 }
                 Err(status) => return self.end(status).await.map(|()| false),
             }
@@ -402,9 +413,11 @@ impl<B: Backend> Session<B> {
         match read {
             Ok(changes) => {
                 let has_advanced = changes.next > from;
-                self.is_budget_exhausted = !self.send_changes(from, changes).await?;
+                let has_sent_all = self.send_changes(from, changes).await?;
+                self.is_budget_exhausted = !has_sent_all;
                 if self.is_budget_exhausted {
-                    self.wait_for_budget().await
+                    self.wait_for_budget().await?;
+                    Ok(true)
                 } else {
                     Ok(has_advanced)
                 }
@@ -417,13 +430,12 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Reads the changes in the ranges of the active watchers from the store. Returns `None` if the response budget cannot hold
-    /// those changes. The inner error reports that `from` is compacted.
+    /// Reads the changes in the ranges of the active watchers from the store.
     async fn read_store(
         &mut self,
         from: i64,
         needs_compaction_check: bool,
-    ) -> Result<Option<Result<Changes, CompactedAt>>, Status> {
+    ) -> Result<StoreRead, Status> {
         let (group, budget) = (self.group, self.gate.answers().clone());
         let (mut watched_ranges, mut watcher_count) = (IntervalTree::default(), 0);
         for (_, watcher) in self.watchers.active(from, self.position) {
@@ -453,20 +465,24 @@ impl<B: Backend> Session<B> {
                 CHUNK_BYTES,
                 &mut should_read,
             )?;
-            Ok(has_capacity.then_some(read))
+            Ok(if has_capacity {
+                StoreRead::Done(read)
+            } else {
+                StoreRead::BudgetExhausted
+            })
         };
         self.gate.ask_on(Lane::Watches, group, read).await
     }
 
     /// Ends the streams whose clients have stopped reading, and sleeps while other clients read their responses and so free the
-    /// budget. Returns true, because the caller should then retry at once.
-    async fn wait_for_budget(&self) -> Result<bool, Ended> {
+    /// budget.
+    async fn wait_for_budget(&self) -> Result<(), Ended> {
         self.dispatcher.backlogs.evict_unread();
         tokio::time::sleep(MAX_BUDGET_BACKOFF.mul_f64(rand::random())).await;
         if self.responses.is_closed() {
             Err(Ended)
         } else {
-            Ok(true)
+            Ok(())
         }
     }
 
@@ -475,17 +491,17 @@ impl<B: Backend> Session<B> {
     async fn cancel_compacted(
         &mut self,
         from: i64,
-        needs_compaction_check: bool,
+        read_had_compaction_check: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
-        // If the failed read included the compaction check, only the watchers that need this check are cancelled. The other watchers
-        // at this revision may still be served from memory.
+        // A read with the compaction check fails even if the changes are still in memory. It cancels only the watchers that need the
+        // check, because the others may still be served. A read without the check fails only if the changes are gone, and cancels all.
         let affected = self
             .watchers
             .active(from, from)
-            .filter(|(_, watcher)| watcher.needs_compaction_check || !needs_compaction_check);
+            .filter(|(_, watcher)| watcher.needs_compaction_check || !read_had_compaction_check);
         for id in affected.map(|(id, _)| id).collect::<Vec<_>>() {
-            self.watchers.end(id);
+            self.watchers.cancel(id);
             let mut response = self.response(id, self.newest);
             response.canceled = true;
             response.compact_revision = compacted;
@@ -498,7 +514,8 @@ impl<B: Backend> Session<B> {
     async fn check_leader(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
-        // `check_news` fails if the replica receives no writes. `run` handles that case, through `Gate::evicted`.
+        // `check_news` fails if the replica is cut off from new writes. That outage is ignored here, because `run` handles it through
+        // `Gate::evicted`.
         let leader_check = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),
@@ -552,8 +569,8 @@ impl<B: Backend> Session<B> {
         self.end(BackendError::Elsewhere(self.group).into()).await
     }
 
-    /// Ends the stream with `status`. If the group was renamed or deleted, the broken binding's error is sent instead,
-    /// because the rename or deletion may be the cause of `status`.
+    /// Ends the stream with `status`, and always returns `Err`. If the group was renamed or deleted, the broken binding's error is
+    /// sent instead, because the rename or deletion may be the cause of `status`.
     async fn end(&self, mut status: Status) -> Result<(), Ended> {
         if let Err(binding_broken) = self.binding.check() {
             self.cancel_all(binding_broken.message()).await?;
@@ -572,7 +589,7 @@ impl<B: Backend> Session<B> {
         for (id, _) in self
             .watchers
             .iter()
-            .filter(|(_, watcher)| !watcher.has_ended())
+            .filter(|(_, watcher)| !watcher.is_cancelled())
         {
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());

@@ -12,49 +12,50 @@ use bytes::Bytes;
 use super::index::{Inbox, Index, Wait};
 use super::ranges::KeyRange;
 
+/// A wait, with its watcher's key range and its session's inbox.
+type Entry = (KeyRange, Wait, Arc<Inbox>);
+
 /// The waits of a group's unsynced watchers.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
-    /// The waits, keyed by the revision that each has reached and by its serial number.
-    waits: BTreeMap<(i64, u64), (KeyRange, Wait, Arc<Inbox>)>,
-    /// The revision of each wait in `waits`, by serial number.
-    revisions: HashMap<u64, i64>,
+    /// The waits, keyed by `(next, serial)`. A wait's `next` is the first revision that still has to be scanned for it.
+    waits: BTreeMap<(i64, u64), Entry>,
+    /// The `next` revision of each wait in `waits`.
+    next_by_serial: HashMap<u64, i64>,
 }
 
 impl Unsynced {
-    /// Adds a wait. `wait.next` is the first revision that still has to be scanned for it.
     pub fn insert(&mut self, range: KeyRange, wait: Wait, inbox: Arc<Inbox>) {
-        self.revisions.insert(wait.serial, wait.next);
+        self.next_by_serial.insert(wait.serial, wait.next);
         self.waits
             .insert((wait.next, wait.serial), (range, wait, inbox));
     }
 
     pub fn remove(&mut self, serial: u64) {
-        if let Some(next) = self.revisions.remove(&serial) {
+        if let Some(next) = self.next_by_serial.remove(&serial) {
             self.waits.remove(&(next, serial));
         }
     }
 
-    /// Returns the revision at which the next scan starts: the highest revision of any wait if `is_least_behind`, and otherwise the
-    /// lowest. The caller alternates between both, so that a watcher that is slightly behind never waits for a long scan.
-    pub fn next_scan(&self, is_least_behind: bool) -> Option<i64> {
+    /// Returns the revision at which the next scan starts: the highest `next` of any wait if `serves_least_behind`, and otherwise the
+    /// lowest. The caller alternates between the two, so that a watcher that is slightly behind never waits for a long scan.
+    pub fn next_scan(&self, serves_least_behind: bool) -> Option<i64> {
         let mut revisions = self.waits.keys().map(|(next, _)| *next);
-        if is_least_behind {
+        if serves_least_behind {
             revisions.next_back()
         } else {
             revisions.next()
         }
     }
 
-    /// Removes and returns the first wait whose revision is in `first..=last`.
-    fn pop(&mut self, first: i64, last: i64) -> Option<(KeyRange, Wait, Arc<Inbox>)> {
-        let (&key, _) = self
-            .waits
-            .range((first, 0)..)
-            .next()
-            .filter(|((next, _), _)| *next <= last)?;
-        self.revisions.remove(&key.1);
-        self.waits.remove(&key)
+    /// Removes and returns the first wait whose `next` revision is in `first..=last`.
+    fn pop(&mut self, first: i64, last: i64) -> Option<Entry> {
+        let (&(next, serial), _) = self.waits.range((first, 0)..).next()?;
+        if next > last {
+            return None;
+        }
+        self.next_by_serial.remove(&serial);
+        self.waits.remove(&(next, serial))
     }
 
     /// Ends the waits at revision `from`, because the history cannot be read there. Each session then repeats the read, and so gets
@@ -65,22 +66,23 @@ impl Unsynced {
         }
     }
 
-    /// Matches the waits in the revisions `from..next` against the keys that `changed` there. Returns the number of those waits.
+    /// Scans the revisions `from..end`, whose changed keys are listed in `changed`. Each wait whose `next` revision is in that range takes
+    /// part. Returns the number of those waits.
     ///
     /// A wait ends at its first match. A wait also ends when it has caught up, which means that the scan has passed
-    /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers.
+    /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers. Any other wait continues at `end`.
     pub fn scan(
         &mut self,
         from: i64,
         changed: &[(i64, Bytes)],
-        next: i64,
+        end: i64,
         dispatcher_position: i64,
     ) -> usize {
         let (mut participating, mut count) = (Index::default(), 0);
         let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
         // Each wait joins `participating` when the loop reaches its revision, so that it matches no earlier change. The final item has
         // no key, and only adds the waits that start after the last change.
-        for (revision, key) in keys.chain([(next - 1, None)]) {
+        for (revision, key) in keys.chain([(end - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
                 // The read has just found this revision in the history, so it is not compacted.
                 participating.insert(
@@ -97,11 +99,11 @@ impl Unsynced {
                 participating.wake(revision, key);
             }
         }
-        if next > dispatcher_position {
-            participating.wake_all(next);
+        if end > dispatcher_position {
+            participating.wake_all(end);
         } else {
             for (range, wait, inbox) in participating.into_waits() {
-                self.insert(range, Wait { next, ..wait }, inbox);
+                self.insert(range, Wait { next: end, ..wait }, inbox);
             }
         }
         count
@@ -148,7 +150,7 @@ mod tests {
 
         // The wait that is least behind can be scanned before the wait that is most behind.
         assert_eq!(
-            [true, false].map(|is_least_behind| unsynced.next_scan(is_least_behind)),
+            [true, false].map(|serves_least_behind| unsynced.next_scan(serves_least_behind)),
             [Some(90), Some(1)]
         );
         unsynced.scan(90, &[], 100, 99);

@@ -1,8 +1,8 @@
-//! The watchers of one watch stream, and their positions in the group's history.
+//! The watchers of one watch stream, and how far each has come in the group's history.
 //!
 //! A watcher with events to catch up on is *active*: the stream's task (its session) reads the history for it. Any other watcher
-//! *waits* at the group's dispatcher, which compares changed keys with the watched ranges and wakes the matching watchers. The
-//! dispatcher's *position* is the last revision that it has processed.
+//! *waits* at the group's dispatcher, which compares changed keys with the watched ranges. At a match, the dispatcher ends the wait, and
+//! the watcher becomes active again. The dispatcher's *position* is the last revision that it has processed.
 //!
 //! An operation on one watcher never iterates over the others.
 
@@ -23,12 +23,12 @@ use crate::admission::budget::Reservation;
 enum State {
     /// The session reads the history for the watcher.
     Active,
-    /// The watcher has received all events up to the dispatcher's position. The number identifies its wait at the dispatcher.
-    Waiting(u64),
-    /// The dispatcher scans the history for the watcher's first event. The number identifies its wait at the dispatcher.
-    Searching(u64),
+    /// The watcher has received all events up to the dispatcher's position, and has a synced wait with this serial number.
+    Waiting { serial: u64 },
+    /// The dispatcher scans the history for the watcher's first event. The watcher has an unsynced wait with this serial number.
+    Searching { serial: u64 },
     /// The node has cancelled the watcher. The watch id stays in use until the client also cancels the watcher, as in etcd.
-    Ended,
+    Cancelled,
 }
 
 /// One watch that a client has created.
@@ -43,7 +43,8 @@ pub(super) struct Watcher {
     /// Whether the watcher is still at the past revision that its client requested. Such a watcher is cancelled if that
     /// revision is compacted.
     pub needs_compaction_check: bool,
-    /// The watcher's event counter and memory reservation. The field is `None` until the session has created the watch.
+    /// The watcher's event counter and memory reservation. The session sets the field when it creates the watcher, and
+    /// refuses a watcher for which no memory is left.
     pub accounting: Option<(Arc<WatchCount>, Reservation<GroupId>)>,
 }
 
@@ -64,20 +65,21 @@ impl Watcher {
         }
     }
 
-    /// Returns whether the watcher has received all events up to `position`, and expects the revision that follows it.
+    /// Returns whether the watcher has received all events up to `position`, and does not start after `position + 1`.
     ///
     /// Only such a watcher may get a progress notification. A client that watches from a future revision would otherwise resume
     /// from the notification's revision, which is too early.
     pub fn is_at(&self, position: i64) -> bool {
         match self.state {
             State::Active => self.next - 1 == position,
-            State::Waiting(_) => self.next - 1 <= position,
-            State::Searching(_) | State::Ended => false,
+            // A waiting watcher's `next` is not updated, but no change from there up to the position has matched.
+            State::Waiting { .. } => self.next - 1 <= position,
+            State::Searching { .. } | State::Cancelled => false,
         }
     }
 
-    pub fn has_ended(&self) -> bool {
-        self.state == State::Ended
+    pub fn is_cancelled(&self) -> bool {
+        self.state == State::Cancelled
     }
 }
 
@@ -117,7 +119,7 @@ impl Watchers {
         self.all.iter().map(|(id, watcher)| (*id, watcher))
     }
 
-    /// Returns the active watchers whose revision is in `first..=last`, ordered by revision.
+    /// Returns the id and the state of each active watcher whose `next` revision is in `first..=last`, ordered by that revision.
     pub fn active(
         &self,
         first: i64,
@@ -138,10 +140,13 @@ impl Watchers {
     /// Adds a watcher. If it starts at a past revision, the dispatcher first searches the history for its first event.
     pub fn insert(&mut self, id: i64, mut watcher: Watcher) {
         if watcher.needs_compaction_check {
-            let serial =
-                self.dispatcher
-                    .search(watcher.filter.range(), id, watcher.next, &self.inbox);
-            watcher.state = State::Searching(serial);
+            let serial = self.dispatcher.add_unsynced_wait(
+                watcher.filter.range(),
+                id,
+                watcher.next,
+                &self.inbox,
+            );
+            watcher.state = State::Searching { serial };
         } else {
             self.active.insert((watcher.next, id));
         }
@@ -150,22 +155,22 @@ impl Watchers {
 
     /// Removes a watcher, and returns whether it existed.
     pub fn remove(&mut self, id: i64) -> bool {
-        self.end(id);
+        self.cancel(id);
         self.all.remove(&id).is_some()
     }
 
     /// Stops a watcher's events, but keeps its id in use.
-    pub fn end(&mut self, id: i64) {
+    pub fn cancel(&mut self, id: i64) {
         let Some(watcher) = self.all.get_mut(&id) else {
             return;
         };
-        match std::mem::replace(&mut watcher.state, State::Ended) {
+        match std::mem::replace(&mut watcher.state, State::Cancelled) {
             State::Active => drop(self.active.remove(&(watcher.next, id))),
-            State::Waiting(serial) | State::Searching(serial) => {
+            State::Waiting { serial } | State::Searching { serial } => {
                 self.dispatcher.cancel_wait(&watcher.filter.range(), serial);
             }
-            // The watcher was ended before.
-            State::Ended => {}
+            // The watcher was cancelled before.
+            State::Cancelled => {}
         }
     }
 
@@ -192,7 +197,7 @@ impl Watchers {
         for wait in &ended {
             if let Some(watcher) = self.all.get_mut(&wait.watch_id)
                 // The serial number filters out the result of an earlier wait with the same watch id.
-                && matches!(watcher.state, State::Waiting(serial) | State::Searching(serial) if serial == wait.serial)
+                && matches!(watcher.state, State::Waiting { serial } | State::Searching { serial } if serial == wait.serial)
             {
                 watcher.needs_compaction_check = wait.needs_compaction_check;
                 (watcher.next, watcher.state) = (wait.next, State::Active);
@@ -203,15 +208,15 @@ impl Watchers {
     }
 
     /// Registers a wait at the dispatcher for each active watcher that has reached the dispatcher's position. The other watchers
-    /// stay active.
+    /// stay active. The loop begins with the watcher that is furthest ahead, and ends at the first one that is behind.
     pub fn wait_at_dispatcher(&mut self) {
         while let Some(&(next, id)) = self.active.last()
             && let Some(watcher) = self.all.get_mut(&id)
             && let Some(serial) =
                 self.dispatcher
-                    .wait(watcher.filter.range(), id, next, &self.inbox)
+                    .add_synced_wait(watcher.filter.range(), id, next, &self.inbox)
         {
-            watcher.state = State::Waiting(serial);
+            watcher.state = State::Waiting { serial };
             self.active.pop_last();
         }
     }

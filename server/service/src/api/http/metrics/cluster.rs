@@ -133,6 +133,7 @@ fn node_counts(survey: &SurveyResponse) -> Counts<2> {
             .get_or_create(&labels.map(|(label, value)| (label, value.to_lowercase())))
             .inc_by(count);
     };
+    // Adding zero creates the series.
     for health in variants() {
         variants().for_each(|wish| add(health, wish, 0));
     }
@@ -159,6 +160,7 @@ fn blocked_group_counts(survey: &SurveyResponse) -> Counts<1> {
             .inc_by(count);
     };
     variants().for_each(|reason: Reason| add(reason.as_str_name(), 0));
+    // `blocked_count` includes the listed groups. The loop moves each of them from `unlisted` to its reason.
     add("unlisted", survey.blocked_count.into());
     for group in &survey.blocked {
         add(group.r#move.unwrap_or_default().reason().as_str_name(), 1);
@@ -167,26 +169,39 @@ fn blocked_group_counts(survey: &SurveyResponse) -> Counts<1> {
     counts
 }
 
-/// Detects stalled replica moves. Maps each group id to `((move, percent done), time at which that pair was first seen)`.
+/// Detects stalled replica moves, by comparing each scrape with the earlier ones.
 #[derive(Default)]
-struct Progress(BTreeMap<u32, ((Option<Move>, u32), Instant)>);
+struct Progress {
+    by_group: BTreeMap<u32, SeenMove>,
+}
+
+/// A group's move, as scrapes have seen it.
+struct SeenMove {
+    replica_move: Option<Move>,
+    percent: u32,
+    /// The time of the first scrape that saw this move at this percentage.
+    unchanged_since: Instant,
+}
 
 impl Progress {
     /// Records the current moves, and returns the longest time for which any move has not changed.
     fn longest_stall(&mut self, moves: &[MoveState], now: Instant) -> Duration {
         let current = moves.iter().map(|state| {
-            let move_and_percent = (state.r#move, state.percent);
-            let unchanged = self
-                .0
-                .get(&state.group_id)
-                .filter(|previous| previous.0 == move_and_percent);
-            (
-                state.group_id,
-                unchanged.copied().unwrap_or((move_and_percent, now)),
-            )
+            let previous = self.by_group.get(&state.group_id);
+            let unchanged = previous
+                .filter(|seen| seen.replica_move == state.r#move && seen.percent == state.percent);
+            let seen = SeenMove {
+                replica_move: state.r#move,
+                percent: state.percent,
+                unchanged_since: unchanged.map_or(now, |seen| seen.unchanged_since),
+            };
+            (state.group_id, seen)
         });
-        self.0 = current.collect();
-        let stalls = self.0.values().map(|(_, since)| now - *since);
+        self.by_group = current.collect();
+        let stalls = self
+            .by_group
+            .values()
+            .map(|seen| now - seen.unchanged_since);
         stalls.max().unwrap_or_default()
     }
 }

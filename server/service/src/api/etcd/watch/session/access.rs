@@ -9,21 +9,21 @@ use super::{Ended, Session, Watcher};
 use crate::admission::Lane;
 use crate::groups::backend::Backend;
 
-/// Whether the permissions of all watchers of a stream were checked when they were created.
+/// Whether the permission check was skipped for any watcher of a stream.
 #[derive(PartialEq, Eq)]
-pub(super) enum Admitted {
-    /// Each watcher was checked against the group's users and roles.
-    ByRules,
-    /// At least one watcher was created while this replica had authentication disabled.
-    WithoutAuth,
+pub(super) enum PermissionChecks {
+    /// Each watcher was checked against the group's users and roles when it was created.
+    NoneSkipped,
+    /// At least one watcher is *unchecked*: it was created while this replica had authentication disabled.
+    SomeSkipped,
 }
 
 impl<B: Backend> Session<B> {
     /// Returns the reason why the client may not read the watcher's range, or `None` if the read is permitted.
     ///
-    /// A stream cannot replace its token, so the token stays valid while the stream is open. The permission is checked only
-    /// once: as in etcd, a watcher continues after its role is revoked.
-    pub(super) async fn check_reader(
+    /// A client cannot send a new token on an open stream, so the token's expiry is compared with the time at which the stream was
+    /// opened. The permission is checked only once: as in etcd, a watcher continues after its role is revoked.
+    pub(super) async fn read_permission_refusal(
         &mut self,
         watcher: &Watcher,
     ) -> Result<Option<String>, Ended> {
@@ -33,15 +33,15 @@ impl<B: Backend> Session<B> {
             return self.end(status).await.map(|()| None);
         }
         if self.is_auth_disabled().await? {
-            self.admitted = Admitted::WithoutAuth;
+            self.permission_checks = PermissionChecks::SomeSkipped;
             return Ok(None);
         }
         let (key, range_end) = (watcher.filter.key.clone(), watcher.filter.range_end.clone());
-        // `ask_about` runs the check on the state machine, with the client's credentials (`from`).
+        // `ask_about` runs the check on the state machine.
         let checked = self
             .gate
-            .ask_about(group, &self.from, move |machine, from| {
-                machine.check_stream(group, from, opened_at, &key, &range_end)
+            .ask_about(group, &self.credentials, move |machine, credentials| {
+                machine.check_stream(group, credentials, opened_at, &key, &range_end)
             });
         let Err(status) = checked.await else {
             return Ok(None);
@@ -59,10 +59,14 @@ impl<B: Backend> Session<B> {
 
     /// Ends a stream with unchecked watchers once the group has enabled authentication. The client must then watch again.
     ///
-    /// Otherwise: 1. a replica is paused during `auth enable`; 2. it accepts a watcher without credentials before it catches
-    /// up; 3. that watcher receives all later secrets.
+    /// Otherwise:
+    /// 1. a replica is paused during `auth enable`;
+    /// 2. it accepts a watcher without credentials before it catches up;
+    /// 3. that watcher receives all later secrets.
     pub(super) async fn end_if_auth_enabled(&self) -> Result<(), Ended> {
-        if self.admitted == Admitted::ByRules || self.is_auth_disabled().await? {
+        if self.permission_checks == PermissionChecks::NoneSkipped
+            || self.is_auth_disabled().await?
+        {
             return Ok(());
         }
         let cause = "multiraft: the group has enabled authentication: watch again";

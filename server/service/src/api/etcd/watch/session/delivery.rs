@@ -4,7 +4,8 @@
 //! same filter share their events, which are built in batches of whole revisions.
 //!
 //! The events count against the node's memory budget for responses, `gate.answers()`. If that budget is exhausted, the session
-//! drops all unsent events. The watchers continue later from their current revisions.
+//! drops all unsent events. The watchers continue later from their current revisions. The budget's `room_for` and `begin` reserve memory
+//! temporarily, and `count` keeps encoded bytes reserved until the client has read them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,7 +34,7 @@ struct EventBatch {
     bytes: usize,
     /// The memory reservation for the keys' previous values, which a watcher can request with `prev_kv`.
     reservation: PartialResponse,
-    /// The changes that are not in this batch.
+    /// The changes that follow this batch.
     rest: VecDeque<Arc<Change>>,
 }
 
@@ -41,24 +42,24 @@ impl EventBatch {
     /// Moves changes from `rest` to `events`, until the batch has [`CHUNK_BYTES`] and a revision ends. Returns false if the
     /// response budget is exhausted.
     ///
-    /// `previous` returns the previous version of a changed key.
+    /// `previous_of` returns the previous version of a changed key.
     fn fill<E>(
         &mut self,
-        previous: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
+        previous_of: impl Fn(&Change) -> Result<Option<Arc<Change>>, E>,
     ) -> Result<bool, E> {
         while let Some(change) = self.rest.front() {
-            let last = self.events.last().map(|(last, _)| last.revision.main);
-            if self.bytes >= CHUNK_BYTES && last != Some(change.revision.main) {
+            let last_revision = self.events.last().map(|(last, _)| last.revision.main);
+            if self.bytes >= CHUNK_BYTES && last_revision != Some(change.revision.main) {
                 break;
             }
-            let previous = previous(change)?;
-            let bytes = previous
+            let previous = previous_of(change)?;
+            let previous_bytes = previous
                 .as_ref()
                 .map_or(0, |previous| previous.encoded().len());
-            if !self.reservation.add(bytes) {
+            if !self.reservation.add(previous_bytes) {
                 return Ok(false);
             }
-            self.bytes += bytes + change.encoded().len();
+            self.bytes += previous_bytes + change.encoded().len();
             self.events
                 .extend(self.rest.pop_front().map(|change| (change, previous)));
         }
@@ -77,29 +78,30 @@ impl<B: Backend> Session<B> {
         // `self.position` is the last revision that the group's dispatcher has matched against the watched ranges. No later event is
         // sent yet, so that all watchers reach that common revision.
         let next = next.min(self.position + 1);
-        // The ids of the watchers, grouped by their filter and their next revision.
-        let mut watcher_groups = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
-        // Skip a watcher that starts after `from`, if its start revision may be compacted. Only a read that starts at that revision
-        // detects the compaction.
+        // Watchers with the same filter and the same next revision get the same events.
+        let mut ids_by_filter_and_start = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
+        // A read checks for compaction only at its first revision, `from`. A watcher that needs the check at a later revision is
+        // therefore skipped, until a read starts there.
         let active = self.watchers.active(from, next - 1);
         for (id, watcher) in
             active.filter(|(_, watcher)| watcher.next == from || !watcher.needs_compaction_check)
         {
-            watcher_groups
+            ids_by_filter_and_start
                 .entry((Arc::clone(&watcher.filter), watcher.next))
                 .or_default()
                 .push(id);
         }
         changes.retain(|change| (from..next).contains(&change.revision.main));
+        // `WatchFilter::within` needs the changes sorted by key.
         changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
         // Drop the unwatched changes, so that a small watch reserves no memory for the large values of other keys. This step
         // is skipped if several filters would need too many comparisons.
-        if watcher_groups.len() == 1
-            || watcher_groups.len() * changes.len() <= COMPARISONS_PER_YIELD
+        if ids_by_filter_and_start.len() == 1
+            || ids_by_filter_and_start.len() * changes.len() <= COMPARISONS_PER_YIELD
         {
             changes.retain(|change| {
                 let single_change = std::slice::from_ref(change);
-                watcher_groups.keys().any(|(filter, _)| {
+                ids_by_filter_and_start.keys().any(|(filter, _)| {
                     filter.accepts(change) && !filter.within(single_change).is_empty()
                 })
             });
@@ -109,16 +111,17 @@ impl<B: Backend> Session<B> {
             return Ok(false);
         };
         let mut comparisons = 0;
-        for ((filter, first), ids) in watcher_groups {
+        for ((filter, start_revision), ids) in ids_by_filter_and_start {
             let in_range = filter.within(&changes);
             let wanted = in_range
                 .iter()
-                .filter(|change| change.revision.main >= first && filter.accepts(change));
+                .filter(|change| change.revision.main >= start_revision && filter.accepts(change));
             let mut wanted: Vec<_> = wanted.cloned().collect();
             wanted.sort_unstable_by_key(|change| change.revision);
             let mut rest = VecDeque::from(wanted);
-            while let Some(first) = rest.front() {
-                self.advance(&ids, first.revision.main);
+            while let Some(first_unsent) = rest.front() {
+                // The watchers resume here if the budget refuses this batch.
+                self.advance(&ids, first_unsent.revision.main);
                 match Box::pin(self.send_batch(&filter, &ids, rest, next - 1)).await? {
                     Some(remaining) => rest = remaining,
                     None => return Ok(false),
@@ -146,10 +149,10 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Ends the watchers `ids`, and sends the reason to the client.
+    /// Cancels the watchers `ids`, and sends the reason to the client.
     async fn cancel(&mut self, ids: &[i64], reason: &str) -> Result<(), Ended> {
         for &id in ids {
-            self.watchers.end(id);
+            self.watchers.cancel(id);
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
             self.send(response).await?;
@@ -179,6 +182,7 @@ impl<B: Backend> Session<B> {
         } = match self.next_batch(filter, changes).await {
             Ok(Some(batch)) => batch,
             Ok(None) => return Ok(None),
+            // The watchers are cancelled, for example because the batch can never fit into the budget. No changes remain for them.
             Err(status) if status.code() == Code::ResourceExhausted => {
                 self.cancel(ids, status.message()).await?;
                 return Ok(Some(VecDeque::new()));
@@ -186,8 +190,8 @@ impl<B: Backend> Session<B> {
             Err(status) => return self.end(status).await.map(|()| None),
         };
         drop(reservation); // the encoded parts get their own reservation
-        let (budget, count) = (self.gate.answers(), events.len() as u64);
-        // `Part::all` encodes the events as one or more messages.
+        let (budget, event_count) = (self.gate.answers(), events.len() as u64);
+        // `Part::all` encodes the events as one or more messages. The closure holds a temporary reservation while it encodes.
         let encode = |_reservation| {
             Part::all(&events, filter.fragments, |bytes| {
                 budget.count(self.group, bytes)
@@ -197,6 +201,7 @@ impl<B: Backend> Session<B> {
             return Ok(None);
         };
         drop(events);
+        // The initial value makes the first message wait for the rate limit.
         let mut bytes_since_wait = CHUNK_BYTES;
         for &id in ids {
             for part in &parts {
@@ -217,7 +222,7 @@ impl<B: Backend> Session<B> {
             if let Some(watcher) = self.watchers.get_mut(id) {
                 watcher.last_response = Instant::now();
                 if let Some((counter, _)) = &watcher.accounting {
-                    counter.events.fetch_add(count, Ordering::Relaxed);
+                    counter.events.fetch_add(event_count, Ordering::Relaxed);
                 }
             }
         }
@@ -246,8 +251,9 @@ impl<B: Backend> Session<B> {
                 Ok(None)
             }
         });
-        let (has_capacity, batch) = match from_memory {
-            Ok(has_capacity) => (has_capacity, batch),
+        let (fits_budget, batch) = match from_memory {
+            Ok(fits_budget) => (fits_budget, batch),
+            // A previous version is not in memory.
             Err(()) => {
                 self.gate
                     .ask_on(Lane::Watches, group, move |machine| {
@@ -262,6 +268,6 @@ impl<B: Backend> Session<B> {
                 "multiraft: the previous values of one revision are too large: watch without them, or raise the node's --answer-memory",
             ));
         }
-        Ok(has_capacity.then_some(batch))
+        Ok(fits_budget.then_some(batch))
     }
 }
