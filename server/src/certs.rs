@@ -7,7 +7,8 @@
 //! peer-ca.pem   peer-ca.key      signs  node-1-peer.pem   a node's certificate for connections between nodes
 //! ```
 //! The CAs are separate, so that the key that signs client certificates cannot admit a node to the cluster. Each certificate
-//! is stored beside its private key. An existing key or certificate is never overwritten, and only the owner can read the files.
+//! is stored beside its private key, as `STEM.pem` and `STEM.key`. An existing key or certificate is never overwritten, and only the
+//! owner can read the files.
 
 pub(crate) mod credentials;
 pub(crate) mod ignore;
@@ -73,20 +74,24 @@ fn init(InitCertsArgs { dir, cluster }: &InitCertsArgs) -> Result<(), Failure> {
 pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(|source| Failure::file(dir, source))?;
-    let mut files = Vec::new();
-    for (name, holders) in [(CLIENT_CA, "clients"), (PEER_CA, "nodes")] {
-        // The name is random, because revocation lists distinguish the old CA from the new one by name during a rotation.
+    let mut authorities = Vec::new();
+    for (stem, holders) in [(CLIENT_CA, "clients"), (PEER_CA, "nodes")] {
+        // The common name has a random part. When a new CA replaces an old one, revocation lists tell the two apart by that name.
         let mut params = authority_params(
             &format!("multiraft {holders} {:08x}", rand::random::<u32>()),
             AUTHORITY_DAYS,
         )?;
-        let cluster = cluster_uri(cluster).try_into().map_err(failure)?;
-        params.subject_alt_names.push(SanType::URI(cluster));
+        let uri = cluster_uri(cluster).try_into().map_err(library_error)?;
+        params.subject_alt_names.push(SanType::URI(uri));
         let key = new_key()?;
-        let certificate = params.self_signed(&key).map_err(failure)?;
-        files.push((name.to_owned(), certificate, key));
+        let certificate = params.self_signed(&key).map_err(library_error)?;
+        authorities.push(IssuedCertificate {
+            stem: stem.to_owned(),
+            certificate,
+            key,
+        });
     }
-    save(dir, &files)
+    save(dir, &authorities)
 }
 
 /// The owner of a node certificate: one node id, or a range of seats.
@@ -109,7 +114,7 @@ impl Holder {
     }
 
     /// Returns the file stems of the server certificate and of the peer certificate.
-    fn file_names(self) -> [String; 2] {
+    fn file_stems(self) -> [String; 2] {
         let server_stem = self.title().replace(' ', "-");
         [server_stem.clone(), format!("{server_stem}-peer")]
     }
@@ -134,11 +139,12 @@ fn node(args: &HolderArgs) -> Result<(), Failure> {
     let holder = holder.expect("clap requires a seat or a node");
     let cluster = issue_node_certificates(holder, dir, &args.host, args.days)?;
     let title = holder.title();
+    // The text follows `--` in the printed command: `--node 1`, or `--seat 1 --join RAFT_ADDRESS`.
     let identity_flags = seat.map_or(title.clone(), |(first, _)| {
         format!("seat {first} --join RAFT_ADDRESS")
     });
-    let file = |name: &str, extension| path(dir, name, extension).display().to_string();
-    let [server_stem, peer_stem] = holder.file_names();
+    let file = |stem: &str, extension| path(dir, stem, extension).display().to_string();
+    let [server_stem, peer_stem] = holder.file_stems();
     let (ca, peer_ca) = (file(CLIENT_CA, "pem"), file(PEER_CA, "pem"));
     print_message(&format!(
         "{title} needs its four files, {ca} and {peer_ca}, and is started with:"
@@ -170,55 +176,55 @@ fn issue_node_certificates(
         Authority::open(dir, CLIENT_CA)?,
         Authority::open(dir, PEER_CA)?,
     );
-    let name = format!("multiraft {}", holder.title());
-    let mut for_clients = params(&name, days)?;
+    let common_name = format!("multiraft {}", holder.title());
+    let mut server_params = params(&common_name, days)?;
     let local_hosts = ["localhost", "*.localhost", "127.0.0.1"].map(str::to_owned);
-    for_clients.subject_alt_names = alt_names(&[&local_hosts, hosts].concat())?;
-    for_clients.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    server_params.subject_alt_names = alt_names(&[&local_hosts, hosts].concat())?;
+    server_params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
-    let mut for_peers = params(&name, days)?;
+    let mut peer_params = params(&common_name, days)?;
     for uri in holder.uris(peer_ca.cluster)? {
-        let uri = uri.try_into().map_err(failure)?;
-        for_peers.subject_alt_names.push(SanType::URI(uri));
+        let uri = uri.try_into().map_err(library_error)?;
+        peer_params.subject_alt_names.push(SanType::URI(uri));
     }
-    for_peers.extended_key_usages = vec![
+    peer_params.extended_key_usages = vec![
         ExtendedKeyUsagePurpose::ServerAuth,
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
-    let [server_stem, peer_stem] = holder.file_names();
-    let for_clients = client_ca.sign(server_stem, &for_clients)?;
-    let for_peers = peer_ca.sign(peer_stem, &for_peers)?;
-    save(dir, &[for_clients, for_peers])?;
+    let [server_stem, peer_stem] = holder.file_stems();
+    let server_certificate = client_ca.sign(server_stem, &server_params)?;
+    let peer_certificate = peer_ca.sign(peer_stem, &peer_params)?;
+    save(dir, &[server_certificate, peer_certificate])?;
     Ok(peer_ca.cluster)
 }
 
 /// Returns the paths of the peer certificate, key and CA for a node whose certificates [`make_node`] has issued.
 pub fn peer_files(dir: &Path, node: u32) -> CertificateFiles {
-    let [_, peer_stem] = Holder::Node(node).file_names();
+    let [_, peer_stem] = Holder::Node(node).file_stems();
     let file = |extension| path(dir, &peer_stem, extension);
     CertificateFiles::new(file("pem"), file("key"), path(dir, PEER_CA, "pem"))
 }
 
 /// Runs `certs client`.
 fn client(args: &ClientCertArgs) -> Result<(), Failure> {
-    let (dir, name) = (&args.dir, format!("client-{}", args.name));
+    let (dir, stem) = (&args.dir, format!("client-{}", args.name));
     let client_ca = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = alt_names(&args.host)?;
-    // A certificate with `--host` gives access only to the Raft groups that those host names select. The name `TENANT_URI`
-    // tells the nodes to enforce that restriction.
+    // A certificate with `--host` gives access only to the Raft groups that those host names select. The additional
+    // alternative name `TENANT_URI` tells the nodes to enforce that restriction.
     if !args.host.is_empty() {
         params
             .subject_alt_names
-            .push(SanType::URI(TENANT_URI.try_into().map_err(failure)?));
+            .push(SanType::URI(TENANT_URI.try_into().map_err(library_error)?));
     }
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    save(dir, &[client_ca.sign(name.clone(), &params)?])?;
+    save(dir, &[client_ca.sign(stem.clone(), &params)?])?;
     print_line(&format!(
         "client subcommands use it with:\n--cacert {} --cert {} --key {}",
         path(dir, CLIENT_CA, "pem").display(),
-        path(dir, &name, "pem").display(),
-        path(dir, &name, "key").display(),
+        path(dir, &stem, "pem").display(),
+        path(dir, &stem, "key").display(),
     ))
 }
 
@@ -229,9 +235,9 @@ struct Authority {
 }
 
 impl Authority {
-    fn open(dir: &Path, name: &str) -> Result<Self, Failure> {
+    fn open(dir: &Path, stem: &str) -> Result<Self, Failure> {
         let read = |extension| {
-            let path = path(dir, name, extension);
+            let path = path(dir, stem, extension);
             std::fs::read_to_string(&path).map_err(|source| match source.kind() {
                 ErrorKind::NotFound => refused(format!(
                     "{} is not there: make the authorities first, with `multiraft certs init --dir {}`",
@@ -245,24 +251,35 @@ impl Authority {
         let cluster = cluster_id_in(&certificate).ok_or_else(|| {
             refused(format!(
                 "{} is not of `multiraft certs init`: sign with the tools of its authority",
-                path(dir, name, "pem").display()
+                path(dir, stem, "pem").display()
             ))
         })?;
-        let key = KeyPair::from_pem(&key).map_err(failure)?;
-        let issuer = Issuer::from_ca_cert_pem(&certificate, key).map_err(failure)?;
+        let key = KeyPair::from_pem(&key).map_err(library_error)?;
+        let issuer = Issuer::from_ca_cert_pem(&certificate, key).map_err(library_error)?;
         Ok(Self { issuer, cluster })
     }
 
-    /// Generates a key, and signs a certificate for it. `name` is the file stem under which both are saved later.
-    fn sign(&self, name: String, params: &CertificateParams) -> Result<IssuedCertificate, Failure> {
+    /// Generates a key, and signs a certificate for it. Both are later saved under the file stem `stem`.
+    fn sign(&self, stem: String, params: &CertificateParams) -> Result<IssuedCertificate, Failure> {
         let key = new_key()?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failure)?;
-        Ok((name, certificate, key))
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .map_err(library_error)?;
+        Ok(IssuedCertificate {
+            stem,
+            certificate,
+            key,
+        })
     }
 }
 
-/// A file stem, a certificate and its private key.
-type IssuedCertificate = (String, Certificate, KeyPair);
+/// A certificate and its private key, which are not saved yet.
+struct IssuedCertificate {
+    /// The name of both files, without the extension.
+    stem: String,
+    certificate: Certificate,
+    key: KeyPair,
+}
 
 /// Returns the URI with which a CA's certificate stores the cluster id, as a subject alternative name.
 fn cluster_uri(cluster: u64) -> String {
@@ -285,9 +302,11 @@ fn cluster_id_in(authority: &str) -> Option<u64> {
 }
 
 /// Returns the parameters that all certificates share: the common name and the validity period.
-fn params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
-    let mut params = CertificateParams::new(Vec::new()).map_err(failure)?;
-    params.distinguished_name.push(DnType::CommonName, name);
+fn params(common_name: &str, days: u16) -> Result<CertificateParams, Failure> {
+    let mut params = CertificateParams::new(Vec::new()).map_err(library_error)?;
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.use_authority_key_identifier_extension = true;
     let now = SystemTime::now();
@@ -297,8 +316,8 @@ fn params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
 }
 
 /// Returns the parameters of a CA that can sign certificates and revocation lists, but no intermediate CA.
-fn authority_params(name: &str, days: u16) -> Result<CertificateParams, Failure> {
-    let mut params = params(name, days)?;
+fn authority_params(common_name: &str, days: u16) -> Result<CertificateParams, Failure> {
+    let mut params = params(common_name, days)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     Ok(params)
@@ -306,7 +325,7 @@ fn authority_params(name: &str, days: u16) -> Result<CertificateParams, Failure>
 
 /// Writes a self-signed certificate to `file`, and its private key beside it.
 pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), Failure> {
-    let (dir, name) = (
+    let (dir, stem) = (
         file.parent().unwrap_or(file),
         file.file_stem().unwrap_or_default(),
     );
@@ -315,28 +334,32 @@ pub(crate) fn self_sign(file: &Path, hosts: &[String], days: u16) -> Result<(), 
     let mut params = params("multiraft", days)?;
     params.subject_alt_names = alt_names(hosts)?;
     let key = new_key()?;
-    let certificate = params.self_signed(&key).map_err(failure)?;
-    save(
-        dir,
-        &[(name.to_string_lossy().into_owned(), certificate, key)],
-    )
+    let certificate = params.self_signed(&key).map_err(library_error)?;
+    let issued = IssuedCertificate {
+        stem: stem.to_string_lossy().into_owned(),
+        certificate,
+        key,
+    };
+    save(dir, &[issued])
 }
 
 /// Converts host names and IP addresses into subject alternative names.
 fn alt_names(hosts: &[String]) -> Result<Vec<SanType>, Failure> {
-    let params = CertificateParams::new(hosts).map_err(failure)?;
+    let params = CertificateParams::new(hosts).map_err(library_error)?;
     Ok(params.subject_alt_names)
 }
 
-fn path(dir: &Path, name: &str, extension: &str) -> PathBuf {
-    dir.join(format!("{name}.{extension}"))
+fn path(dir: &Path, stem: &str, extension: &str) -> PathBuf {
+    dir.join(format!("{stem}.{extension}"))
 }
 
 /// Writes the certificates and their keys. If a write fails, the files that were already written are removed.
 fn save(dir: &Path, issued: &[IssuedCertificate]) -> Result<(), Failure> {
-    let files = issued.iter().flat_map(|(name, certificate, key)| {
-        let certificate = (path(dir, name, "pem"), certificate.pem());
-        [(path(dir, name, "key"), key.serialize_pem()), certificate]
+    let files = issued.iter().flat_map(|it| {
+        [
+            (path(dir, &it.stem, "key"), it.key.serialize_pem()),
+            (path(dir, &it.stem, "pem"), it.certificate.pem()),
+        ]
     });
     let files: Vec<_> = files.collect();
     if let Some((existing, _)) = files.iter().find(|(path, _)| path.exists()) {
@@ -373,6 +396,7 @@ fn write_new(path: &Path, text: &str) -> std::io::Result<()> {
         })
 }
 
+/// Returns the error for a request that the command refuses.
 fn refused(message: String) -> Failure {
     let what = "certs";
     Failure::Refused { what, message }
@@ -380,10 +404,10 @@ fn refused(message: String) -> Failure {
 
 /// Generates a P-256 key. The library's default curve is P-384, whose handshakes take many times the CPU time.
 fn new_key() -> Result<KeyPair, Failure> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failure)
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(library_error)
 }
 
-/// Converts an error of the certificate library.
-fn failure(error: rcgen::Error) -> Failure {
+/// Converts an error of the certificate library, `rcgen`.
+fn library_error(error: rcgen::Error) -> Failure {
     Failure::node("certs", error)
 }

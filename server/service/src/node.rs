@@ -2,10 +2,11 @@
 //!
 //! A node hosts replicas of many Raft groups. The engine's `Host` runs them on a few threads, the *shards*. One special group, the
 //! *directory*, stores a record of each node and each group. A node *enrols* to get its record, and keeps a copy of all records.
-//! A node can also run as an etcd *member*, with a single group.
+//! A node can instead run in place of one member of an etcd cluster (an *etcd member*), with a single group.
 //!
 //! The *log* is the write-ahead log that all groups share. The *store* holds their keys. The *event hub* receives the engine's events,
-//! and tracks the leader and the members of each local group.
+//! and tracks the leader and the members of each local group. The *gate* is the entry point through which request handlers reach
+//! the groups. Its `tenants` is the admission control, which limits the load from each group and each client address.
 
 mod enrolment;
 #[doc(hidden)]
@@ -170,9 +171,9 @@ pub struct Node {
     server: JoinHandle<()>,
     /// The servers of the metrics pages, one for each address.
     metrics: Vec<JoinHandle<()>>,
-    /// The task that wakes watchers, and the task that declines the calls that peers forward while this node is starting.
-    /// Dropping the set ends both.
-    _waker_tasks: JoinSet<()>,
+    /// The two tasks that start before the engine: one wakes watchers, and one declines the calls that peers forward while this node
+    /// is starting. Dropping the set ends both.
+    _early_tasks: JoinSet<()>,
     /// The background tasks, such as the health checks. They are stopped first.
     background: JoinSet<()>,
     /// The task that uploads the continuous backup.
@@ -216,7 +217,7 @@ impl Node {
         let settings = Arc::new(settings);
         let config = &settings.config;
         let memory = MemoryShares::of(&settings, process::memory_limit());
-        // The bucket is the object store of the continuous backup, if one is configured.
+        // The bucket is the object store of the continuous backup, if one is configured. Dropping `closer` cancels all calls to it.
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
         // A group's in-memory key index must not be loaded if it would exceed the memory limit. The replay of the log loads indexes,
@@ -229,23 +230,24 @@ impl Node {
         let api =
             listeners::listen(&settings, &config.api_host, config.api_port, listeners::API).await?;
         check_exposure(config, &api)?;
-        let member = settings.mode.member().cloned().unwrap_or_default();
-        let tls = certificates(config, member.tls.clone(), records.clone())?;
+        let etcd_member = settings.mode.member().cloned().unwrap_or_default();
+        let tls = api_certificates(config, etcd_member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
         let collector = (config.otlp_endpoint.as_deref()).and_then(otlp::connect_or_warn);
         let api_addr = client_address(config, &api);
-        let transport = bind_transport(config, &member, &log, &snapshots, api_addr.clone()).await?;
+        let transport =
+            bind_transport(config, &etcd_member, &log, &snapshots, api_addr.clone()).await?;
         // An enrolled node accepts only enrolled peers.
         records.admit_peers(&transport);
         transport.find_peers(settings.join.clone());
-        let about = about(config, &log, &api_addr, &transport);
+        let about = node_info(config, &log, &api_addr, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         // The event hub learns which groups this node has left, and their last known members.
         events.record_left_groups(left_groups(&log, config.node));
-        let mut waker_tasks = JoinSet::new();
-        waker_tasks.spawn_boxed(events.waking());
-        waker_tasks.spawn_boxed(forward::decline_calls(transport.tunnels()));
-        let parts = Parts {
+        let mut early_tasks = JoinSet::new();
+        early_tasks.spawn_boxed(events.waking());
+        early_tasks.spawn_boxed(forward::decline_calls(transport.tunnels()));
+        let host_parts = Parts {
             log: log.clone(),
             transport: transport.clone(),
             machine,
@@ -255,19 +257,18 @@ impl Node {
         };
         let engine = engine_config(config, &log, &memory);
         let host = Arc::new(if settings.mode.member().is_some() {
-            // As in etcd, a wiped member does not rejoin by itself. A replica that a quorum recovery has left out (an outcast) is
-            // stopped, but keeps its data.
-            Host::start_without_rejoins(engine, parts)
+            // As in etcd, a wiped member does not rejoin by itself. An *outcast* is a replica that a forced recovery of its group has
+            // left out. `keep_outcasts` stops such a replica, but keeps its data.
+            Host::start_without_rejoins(engine, host_parts)
                 .inspect(|host| records.keep_outcasts(host.supervision()))?
         } else {
-            Host::start(engine, parts).inspect(|host| records.supervise(host.supervision()))?
+            Host::start(engine, host_parts).inspect(|host| records.supervise(host.supervision()))?
         });
-        // The engine must keep a replica that may hold the last copy of a write, until the node has exported its data to a file.
+        // With exports enabled, the engine keeps a replica that may hold the last copy of a write until its data is saved to a file.
         host.supervision().enable_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.on_node(transport.clone(), records, &settings);
-        // The gate is the entry point through which request handlers reach the groups.
         let gate = Gate::with_settings(Arc::new(backend), &memory.clients, settings.clone());
         let parts = NodeParts {
             about,
@@ -280,6 +281,7 @@ impl Node {
         };
         set_limits(&parts, config);
         let operations = Operations::new(parts.clone(), bucket);
+        // The data of the metrics pages, which both the metrics port and the API port serve.
         let page = Arc::new(Metrics {
             cluster: ClusterMetrics::new(operations.clone()),
             registry: series::registry(&parts, &snapshots, &*disk),
@@ -291,17 +293,18 @@ impl Node {
         let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
-        // This sets the status of the gRPC health service.
+        // `tell` sets the status that the gRPC health service reports.
         condition::tell(&health, ServingStatus::Serving).await;
         enrolment::enrol_and_sync(&operations.agent, &settings, !parts.events.is_empty()).await?;
         let reporter = Arc::new(Reporter::new(operations.clone()));
         let console = Console::new(reporter.clone());
         let mut background = spawn_background(&parts, config, collector);
         operations.agent.spawn(&mut background);
-        // `clocks` is a channel that closes after the first comparison of this node's clock with those of its peers.
-        let clocks = clocks::spawn(&parts, &mut background);
+        // This channel closes after the first comparison of this node's clock with those of its peers.
+        let clocks_compared = clocks::spawn(&parts, &mut background);
         // The continuous backup ("shipping") starts only after that comparison.
-        let shipping = backup::Shipping::start(operations.shipper.clone().zip(closer), clocks);
+        let shipping =
+            backup::Shipping::start(operations.shipper.clone().zip(closer), clocks_compared);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().keep_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
@@ -318,7 +321,7 @@ impl Node {
             stop,
             server,
             metrics,
-            _waker_tasks: waker_tasks,
+            _early_tasks: early_tasks,
             background,
             shipping,
         })
@@ -436,7 +439,7 @@ fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel
     tasks.spawn_boxed(memory::watch(node.clone()));
     let interval = node.gate.settings().scrub_interval;
     tasks.spawn_boxed(scrub::run(node.gate.backend().clone(), interval));
-    // A restarted replica serves only after it has applied a read index. This task requests that index.
+    // A restarted replica serves only after it has got a read index and applied its log up to it. `end_replays` requests that index.
     tasks.spawn_boxed(Arc::clone(node.gate.backend()).end_replays());
     tasks.spawn_boxed(corruption::watch(
         node.gate.clone(),
@@ -446,10 +449,10 @@ fn spawn_background(node: &NodeParts, config: &Config, collector: Option<Channel
 }
 
 /// Loads the API's certificates, if it uses TLS. A client without a certificate may connect only if it can send a token instead.
-fn certificates(
+fn api_certificates(
     config: &Config,
     policy: TlsPolicy,
-    tenants: Arc<dyn TenantKeys>,
+    tenant_keys: Arc<dyn TenantKeys>,
 ) -> Result<Option<Certificates>, CertificateError> {
     let uncertified = if config.token_file.is_some() && !config.client_cert_auth {
         Uncertified::Connected
@@ -459,7 +462,7 @@ fn certificates(
     config
         .tls
         .clone()
-        .map(|files| Certificates::open_with(files, uncertified, policy, Some(tenants)))
+        .map(|files| Certificates::open_with(files, uncertified, policy, Some(tenant_keys)))
         .transpose()
 }
 
@@ -498,13 +501,13 @@ fn left_groups(log: &LogDb, node: NodeId) -> Vec<(GroupId, Membership)> {
     left.collect()
 }
 
-/// Opens the Raft port. `clients` is the address of this node's API, which the transport announces to peers.
+/// Opens the Raft port. The transport announces `api_address` to its peers.
 async fn bind_transport(
     config: &Config,
     member: &EtcdMember,
     log: &LogDb,
     snapshots: &Arc<SnapshotDir>,
-    clients: PeerAddress,
+    api_address: PeerAddress,
 ) -> Result<Arc<TcpTransport>, NodeError> {
     let authentication = authentication(&config.peers)?;
     let transport = multiraft_transport::Config {
@@ -515,7 +518,7 @@ async fn bind_transport(
         port: config.raft_port,
         advertise: member::stored_address(member, log, config.node)
             .or_else(|| advertised(config.raft_advertise.as_ref(), config.raft_port)),
-        client_address: Some(clients),
+        client_address: Some(api_address),
         snapshots: SnapshotLimits {
             bytes_per_second: config.snapshot_rate,
             partial_retention: SnapshotLimits::default().stall_timeout,
@@ -556,25 +559,25 @@ fn authentication(peers: &PeerIdentity) -> Result<Authentication, CertificateErr
 }
 
 /// Returns the address to advertise, if one is configured. Its port defaults to the port on which the node listens.
-fn advertised(configured: Option<&(String, Option<u16>)>, listens_on: u16) -> Option<PeerAddress> {
+fn advertised(configured: Option<&(String, Option<u16>)>, listen_port: u16) -> Option<PeerAddress> {
     let (host, port) = configured.cloned()?;
-    let port = port.unwrap_or(listens_on);
+    let port = port.unwrap_or(listen_port);
     Some(PeerAddress { host, port })
 }
 
 /// Returns the address at which clients reach the API. An empty host stands for every address of this machine.
 fn client_address(config: &Config, api: &Bound) -> PeerAddress {
-    let listens_on = api.local_addr();
-    let port = listens_on
+    let bound_address = api.local_addr();
+    let port = bound_address
         .as_ref()
         .map_or(config.api_port, SocketAddr::port);
-    let is_wildcard = listens_on.is_ok_and(|address| address.ip().is_unspecified());
+    let is_wildcard = bound_address.is_ok_and(|address| address.ip().is_unspecified());
     let host = if is_wildcard { "" } else { &config.api_host };
-    let listens_on = PeerAddress {
+    let listen_address = PeerAddress {
         host: host.to_owned(),
         port,
     };
-    advertised(config.api_advertise.as_ref(), port).unwrap_or(listens_on)
+    advertised(config.api_advertise.as_ref(), port).unwrap_or(listen_address)
 }
 
 /// Formats an address, with brackets around an IPv6 host.
@@ -584,24 +587,27 @@ fn host_and_port(host: &str, port: u16) -> String {
 }
 
 /// Collects the node's identity and addresses.
-fn about(
+fn node_info(
     config: &Config,
     log: &LogDb,
-    clients: &PeerAddress,
+    api_address: &PeerAddress,
     transport: &TcpTransport,
 ) -> NodeInfo {
-    let (raft_address, raft) = (transport.config().advertise.clone(), transport.local_addr());
+    let advertised_raft_address = transport.config().advertise.clone();
+    let bound_raft_address = transport.local_addr();
     let data_dir_path =
         Path::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     NodeInfo {
         node: config.node,
         cluster_id: config.cluster_id,
         incarnation: log.incarnation(),
-        api_address: match clients.host.as_str() {
-            "" => host_and_port(&config.api_host, clients.port),
-            _ => clients.to_string(),
+        api_address: match api_address.host.as_str() {
+            "" => host_and_port(&config.api_host, api_address.port),
+            _ => api_address.to_string(),
         },
-        raft_address: raft_address.map_or(raft.to_string(), |address| address.to_string()),
+        raft_address: advertised_raft_address.map_or(bound_raft_address.to_string(), |address| {
+            address.to_string()
+        }),
         data_dir: data_dir_path.display().to_string(),
         has_tls: config.tls.is_some(),
     }
@@ -636,10 +642,9 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
 /// Waits until the event hub knows each local group, and the groups have replayed their logs.
 ///
 /// Clients may already wait at the port. etcd's clients treat an unknown group as a final error, which would end their watches.
-///
-/// The status is requested twice, because a shard publishes the events of a loop iteration after its responses.
-/// The second response therefore follows the events of the first iteration.
 async fn wait_for_groups(host: &Host<KvMachine>) {
+    // In each iteration of its loop, a shard first sends its responses, and then publishes its events. Only the response to a second
+    // request therefore proves that the event hub has the events of the first iteration.
     for _ in 0..2 {
         host.status(&[]).await;
     }

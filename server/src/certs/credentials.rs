@@ -7,6 +7,7 @@
 //! ```text
 //! check the CA ─▶ sign ─▶ stage the files ─▶ raise the generation ─▶ publish the files ─▶ revoke older generations
 //! ```
+//! *Staging* prepares the delivery of the files to the tenant, and *publishing* completes it.
 //! With this order, no failure leaves a tenant without a valid certificate: the old ones are revoked only after the new one
 //! is delivered.
 
@@ -30,12 +31,15 @@ use crate::key_client::revision_request;
 const WHAT: &str = "credentials";
 /// The default validity period of a certificate that the cluster's CA signs, in days.
 const DEFAULT_DAYS: u16 = 365;
+/// In an update of a group's record, this value leaves a generation as it is.
+const UNCHANGED: u32 = 0;
 
 /// The certificate authority (CA) that signs a tenant's certificate.
 pub(crate) enum Signer {
     /// The cluster's CA for client certificates.
     Cluster(Box<ClusterAuthority>),
-    /// A new CA for this tenant alone. The path is the CA certificate with which the tenant verifies the nodes.
+    /// A new CA for this tenant alone, its *own* CA. The path is the certificate of another CA: the one with which the tenant
+    /// verifies the nodes.
     Own(PathBuf),
 }
 
@@ -67,9 +71,9 @@ pub(crate) struct Signed {
 impl Request {
     /// Performs the change. Returns the group's record from before the change, and the newest generation.
     ///
-    /// Without a signer, no certificate is issued. The certificate is delivered in two steps. `stage` runs before the cluster is
-    /// changed, and does the work that is likely to fail. `publish` runs afterwards, and completes the delivery.
-    /// `publish` gets the result of `stage`, the group's record and the certificate's generation.
+    /// Without a signer, no certificate is issued. With one, the caller delivers the certificate in two steps:
+    /// 1. `stage` runs before the cluster is changed, and does the work that is likely to fail.
+    /// 2. `publish` runs after the change. It gets the result of `stage`, the group's record and the certificate's generation.
     pub async fn run<S>(
         &self,
         signer: Option<Signer>,
@@ -89,19 +93,15 @@ impl Request {
             if let Signer::Cluster(authority) = &signer {
                 authority.check_cluster(cluster_id)?;
             }
-            let certificate = self.sign(signer, &directory, &group, generation).await?;
-            let own_key = certificate.own.as_ref().map(OwnAuthority::public_key);
-            let staged = stage(&group, certificate)?;
-            if let Some(public_key) = own_key {
+            let issued = self.sign(signer, &directory, &group, generation).await?;
+            let own_ca_key = issued.own.as_ref().map(OwnAuthority::public_key);
+            let staged = stage(&group, issued)?;
+            if let Some(public_key) = own_ca_key {
                 if self.revokes_older {
-                    // A group's record holds a limited number of CAs. Revoking the older generations first frees their slots.
-                    self.raise_generations(
-                        &directory,
-                        &group,
-                        current_generation,
-                        current_generation,
-                    )
-                    .await?;
+                    // A group's record holds a limited number of CAs. The generations before the current one are revoked now, to
+                    // free their slots. The current one stays valid until the new certificate is published.
+                    self.revoke_before(&directory, &group, current_generation)
+                        .await?;
                 }
                 let authority = TenantAuthority {
                     generation,
@@ -109,15 +109,13 @@ impl Request {
                 };
                 self.record_authority(&directory, &group, authority).await?;
             } else if self.is_rotating {
-                // The 0 leaves the oldest accepted generation unchanged.
-                self.raise_generations(&directory, &group, generation, 0)
+                self.raise_generations(&directory, &group, generation, UNCHANGED)
                     .await?;
             }
             publish(staged, &group, generation)?;
         }
         if self.revokes_older {
-            self.raise_generations(&directory, &group, generation, generation)
-                .await?;
+            self.revoke_before(&directory, &group, generation).await?;
         }
         Ok((group, generation))
     }
@@ -165,7 +163,7 @@ impl Request {
     /// Comparing cluster ids is not enough, because two clusters often have the same id.
     async fn check_trusted(
         &self,
-        client: &KeyAndCertificate,
+        test_certificate: &KeyAndCertificate,
         endpoint: &str,
         dir: &Path,
     ) -> Result<(), Failure> {
@@ -178,17 +176,17 @@ impl Request {
         let write_temp_file =
             |text| private_file(&temp_dir, text).map_err(|error| Failure::file(&temp_dir, error));
         let (certificate, key) = (
-            write_temp_file(&client.certificate)?,
-            write_temp_file(&client.key)?,
+            write_temp_file(&test_certificate.certificate)?,
+            write_temp_file(&test_certificate.key)?,
         );
         let mut options = self.options.clone();
         options.identity = Some((certificate.to_path_buf(), key.to_path_buf()));
         options.token = None;
         let test_read = async {
-            let tenant = Client::connect(endpoint, &options).await?;
-            let mut range = tenant.request(revision_request());
+            let client = Client::connect(endpoint, &options).await?;
+            let mut range = client.request(revision_request());
             range.get_mut().serializable = true;
-            tenant.answer(WHAT, tenant.kv().range(range)).await
+            client.answer(WHAT, client.kv().range(range)).await
         };
         match test_read.await {
             // A status without a source error comes from the node, and not from the connection. Any response from the node, even an
@@ -228,19 +226,30 @@ impl Request {
         Ok(())
     }
 
-    /// Raises the newest generation and the oldest accepted one in the group's record. A value of 0 changes nothing.
+    /// Revokes all generations before `generation`, by recording it as both the newest and the oldest accepted one.
+    async fn revoke_before(
+        &self,
+        directory: &Directory,
+        group: &GroupRecord,
+        generation: u32,
+    ) -> Result<(), Failure> {
+        self.raise_generations(directory, group, generation, generation)
+            .await
+    }
+
+    /// Raises the newest generation and the oldest accepted one in the group's record.
     async fn raise_generations(
         &self,
         directory: &Directory,
         group: &GroupRecord,
         newest: u32,
-        oldest: u32,
+        oldest_accepted: u32,
     ) -> Result<(), Failure> {
         let request = UpdateGroupRequest {
             group: group.group_id.to_string(),
             policy: Some(Policy {
                 credential_generation: newest,
-                oldest_credential_generation: oldest,
+                oldest_credential_generation: oldest_accepted,
                 ..Policy::default()
             }),
             ..UpdateGroupRequest::default()

@@ -1,7 +1,10 @@
 //! Runs `certs revoke`, which maintains the certificate revocation lists (CRLs) of a cluster's two CAs.
 //!
-//! `ca.crl` belongs to the CA for clients, and `peer-ca.crl` to the CA for connections between nodes. A CA's files are `NAME.pem`,
-//! `NAME.key` and `NAME.crl`, all in `dir`. The parameter `name` is that file stem.
+//! `ca.crl` belongs to the CA for clients, and `peer-ca.crl` to the CA for connections between nodes. A CA's files are `STEM.pem`,
+//! `STEM.key` and `STEM.crl`, all in one directory.
+//!
+//! While a new CA replaces an old one, `STEM.pem` holds the certificates of both, and `STEM.crl` holds the lists of both. The first
+//! certificate is that of the *signing CA*, whose key is `STEM.key`. Only the list of the signing CA can be changed.
 
 use std::error::Error;
 use std::io::Write;
@@ -26,13 +29,13 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
         .iter()
         .map(|file| issuer_and_serial(dir, file).map_err(|error| file_failure(file, error)));
     let issuers_and_serials = issuers_and_serials.collect::<Result<Vec<_>, _>>()?;
-    for (name, authority) in authorities {
+    for (stem, authority) in authorities {
         let serials = issuers_and_serials
             .iter()
-            .filter(|(issuer, _)| *issuer == name)
+            .filter(|(issuer, _)| *issuer == stem)
             .map(|(_, serial)| serial.clone());
-        let file = path(dir, name, "crl");
-        add_to_crl(dir, name, &authority, serials).map_err(|error| file_failure(&file, error))?;
+        let file = path(dir, stem, "crl");
+        add_to_crl(dir, stem, &authority, serials).map_err(|error| file_failure(&file, error))?;
     }
     print_message(
         "Copy both lists to every node. A node that was started with them reads them again by itself:",
@@ -45,9 +48,9 @@ pub(super) fn run(RevokeArgs { dir, certificates }: &RevokeArgs) -> Result<(), F
 }
 
 fn read_first_pem(file: &Path) -> Result<Pem, Box<dyn Error>> {
-    Ok(parse_x509_pem(&std::fs::read(file)?)
-        .map_err(|_| "this is no file of PEM")?
-        .1)
+    let bytes = std::fs::read(file)?;
+    let (_, pem) = parse_x509_pem(&bytes).map_err(|_| "this is no file of PEM")?;
+    Ok(pem)
 }
 
 /// Returns the file stem of the CA that signed a certificate, and the certificate's serial number.
@@ -57,13 +60,13 @@ fn issuer_and_serial(
 ) -> Result<(&'static str, SerialNumber), Box<dyn Error>> {
     let pem = read_first_pem(file)?;
     let certificate = pem.parse_x509().map_err(|_| "this is no certificate")?;
-    for name in [CLIENT_CA, PEER_CA] {
-        let authority = read_first_pem(&path(dir, name, "pem"))?;
+    for stem in [CLIENT_CA, PEER_CA] {
+        let authority = read_first_pem(&path(dir, stem, "pem"))?;
         if certificate
             .verify_signature(Some(authority.parse_x509()?.public_key()))
             .is_ok()
         {
-            return Ok((name, SerialNumber::from_slice(certificate.raw_serial())));
+            return Ok((stem, SerialNumber::from_slice(certificate.raw_serial())));
         }
     }
     Err(format!("no authority in {} has signed it", dir.display()).into())
@@ -84,12 +87,11 @@ fn read_pem_blocks(file: &Path) -> Result<Vec<PemBlock>, Box<dyn Error>> {
     Ok(blocks)
 }
 
-/// Returns the newest CRL of each CA in `NAME.pem`, or `None` for a CA that has none.
+/// Returns one item for each CA in `STEM.pem`, in the order of that file: the CA's newest CRL, or `None` if it has none.
 ///
-/// `NAME.pem` holds several CAs while one CA replaces another. The first is the signing CA, whose key is in `dir`. The function fails
-/// if `NAME.crl` exists but lacks the signing CA's list, because a new list would lose the earlier revocations.
-fn newest_crls(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn Error>> {
-    let file = path(dir, name, "crl");
+/// The function fails if `STEM.crl` exists but lacks the signing CA's list, because a new list would lose the earlier revocations.
+fn newest_crls(dir: &Path, stem: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn Error>> {
+    let file = path(dir, stem, "crl");
     let exists = file.try_exists()?;
     let crl_blocks = if exists {
         read_pem_blocks(&file)?
@@ -97,18 +99,22 @@ fn newest_crls(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn 
         Vec::new()
     };
     let mut newest = Vec::new();
-    for (authority, _) in read_pem_blocks(&path(dir, name, "pem"))? {
+    for (authority, _) in read_pem_blocks(&path(dir, stem, "pem"))? {
         let (authority, mut signed_by_authority) = (authority.parse_x509()?, Vec::new());
         for block in &crl_blocks {
-            let (_, list) = parse_x509_crl(&block.0.contents)?;
+            let (pem, _) = block;
+            let (_, list) = parse_x509_crl(&pem.contents)?;
             if list.verify_signature(authority.public_key()).is_ok() {
                 signed_by_authority.push((list.crl_number().cloned(), block));
             }
         }
-        let highest = signed_by_authority.into_iter().max_by(|a, b| a.0.cmp(&b.0));
+        let highest = signed_by_authority
+            .into_iter()
+            .max_by(|(number, _), (other_number, _)| number.cmp(other_number));
         newest.push(highest.map(|(_, block)| block.clone()));
     }
-    if exists && newest.first().is_none_or(Option::is_none) {
+    let has_list_of_signing_ca = newest.first().is_some_and(Option::is_some);
+    if exists && !has_list_of_signing_ca {
         let advice = "fetch the file back from a node, or remove it to begin an empty list";
         return Err(format!("it has no list of the authority that signs here: {advice}").into());
     }
@@ -118,7 +124,7 @@ fn newest_crls(dir: &Path, name: &str) -> Result<Vec<Option<PemBlock>>, Box<dyn 
 /// Adds serial numbers to a CA's CRL, and replaces the file atomically. The CRLs of the other trusted CAs stay in the file.
 fn add_to_crl(
     dir: &Path,
-    name: &str,
+    stem: &str,
     authority: &Authority,
     serials: impl Iterator<Item = SerialNumber>,
 ) -> Result<(), Box<dyn Error>> {
@@ -129,10 +135,11 @@ fn add_to_crl(
         reason_code: None,
         invalidity_date: None,
     };
-    let (mut revoked, mut crls) = (Vec::new(), newest_crls(dir, name)?.into_iter());
+    let (mut revoked, mut crls) = (Vec::new(), newest_crls(dir, stem)?.into_iter());
     // The first CRL is that of the signing CA. Its revocations are copied into the new list.
     if let Some((pem, _)) = crls.next().flatten() {
-        for old in parse_x509_crl(&pem.contents)?.1.iter_revoked_certificates() {
+        let (_, old_list) = parse_x509_crl(&pem.contents)?;
+        for old in old_list.iter_revoked_certificates() {
             revoked.push(revocation(
                 SerialNumber::from_slice(old.raw_serial()),
                 old.revocation_date.to_datetime(),
@@ -159,7 +166,7 @@ fn add_to_crl(
         temp_file.write_all(other_crl.as_bytes())?;
     }
     temp_file.as_file().sync_all()?;
-    temp_file.persist(path(dir, name, "crl"))?;
+    temp_file.persist(path(dir, stem, "crl"))?;
     Ok(std::fs::File::open(dir)?.sync_all()?)
 }
 

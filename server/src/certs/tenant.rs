@@ -19,7 +19,8 @@ use sec1::{EcParameters, EcPrivateKey};
 use x509_parser::prelude::parse_x509_pem;
 
 use super::{
-    AUTHORITY_DAYS, Authority, CLIENT_CA, authority_params, failure, new_key, params, path, refused,
+    AUTHORITY_DAYS, Authority, CLIENT_CA, authority_params, library_error, new_key, params, path,
+    refused,
 };
 use crate::cli::Failure;
 
@@ -57,7 +58,7 @@ impl OwnAuthority {
             KeyIdMethod::PreSpecified(key_identifier(directory_id, tenant_id, generation));
         Ok(Self {
             files: KeyAndCertificate {
-                certificate: params.self_signed(&key).map_err(failure)?.pem(),
+                certificate: params.self_signed(&key).map_err(library_error)?.pem(),
                 key: sec1_pem(&key).map_err(|error| Failure::node("certs", error))?,
             },
             issuer: Issuer::new(params, key),
@@ -72,7 +73,9 @@ impl OwnAuthority {
     pub fn sign(&self, name: &str, days: u16) -> Result<KeyAndCertificate, Failure> {
         let (mut params, key) = (params(name, days)?, new_key()?);
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let certificate = params.signed_by(&key, &self.issuer).map_err(failure)?;
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .map_err(library_error)?;
         Ok(KeyAndCertificate::of(&certificate, &key))
     }
 }
@@ -149,11 +152,11 @@ impl ClusterAuthority {
         ] {
             params
                 .subject_alt_names
-                .push(SanType::URI(uri.try_into().map_err(failure)?));
+                .push(SanType::URI(uri.try_into().map_err(library_error)?));
         }
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let (_, certificate, key) = self.authority.sign(name.to_owned(), &params)?;
-        Ok(KeyAndCertificate::of(&certificate, &key))
+        let issued = self.authority.sign(name.to_owned(), &params)?;
+        Ok(KeyAndCertificate::of(&issued.certificate, &issued.key))
     }
 }
 

@@ -80,7 +80,7 @@ impl Escaper {
             && let Some(&head) = self.incomplete_frame.first_chunk::<HEAD_BYTES>()
         {
             let head = Head::from(head);
-            // An oversized frame is passed on unexamined, because `h2` ends the connection when it sees that frame.
+            // Escaping ends at an oversized frame, because `h2` ends the connection when it sees that frame.
             self.is_done = head.payload_bytes > FRAME_BYTES;
             if self.incomplete_frame.len() < HEAD_BYTES + head.payload_bytes {
                 break;
@@ -91,6 +91,7 @@ impl Escaper {
             let is_request = head.kind == HEADERS;
             let escaped = is_request.then(|| escape_frame(&frame, head)).flatten();
             self.has_escaped |= escaped.is_some();
+            // Escaping also ends if the first request did not need it.
             self.is_done |= is_request && !self.has_escaped;
             out.extend_from_slice(escaped.as_deref().unwrap_or(&frame));
         }
@@ -106,14 +107,15 @@ fn escape_frame(frame: &[u8], head: Head) -> Option<Vec<u8>> {
     let flag_bit = |flag| usize::from(head.flags & flag != 0);
     let padding = flag_bit(PADDED) * usize::from(*frame.get(HEAD_BYTES)?);
     let end = frame.len().checked_sub(padding)?;
+    // The readers below consume `block` from its front, so `end - block.len()` is their position in the frame.
     let mut block = frame.get(HEAD_BYTES + flag_bit(PADDED) + 5 * flag_bit(PRIORITY)..end)?;
     skip_to_authority(&mut block)?;
-    let start = end - block.len();
+    let value_start = end - block.len();
     let value = take_string(&mut block)?.decode()?;
     if value.is_empty() || is_uri_authority(&value) {
         return None;
     }
-    let mut out = frame[..start].to_vec();
+    let mut out = frame[..value_start].to_vec();
     put_length(&mut out, value.len());
     out.extend(value.into_iter().map(escape));
     out.extend_from_slice(&frame[end - block.len()..]);
@@ -136,17 +138,17 @@ fn escape(byte: u8) -> u8 {
     }
 }
 
-/// Returns the character that a substitute stands for.
-fn original(byte: u8) -> Option<u8> {
-    let escape = ESCAPES.iter().find(|(_, escaped)| *escaped == byte);
-    escape.map(|(plain, _)| *plain)
+/// Returns the character that a substitute stands for, or `None` if `byte` is not in `ESCAPES` as a substitute.
+fn original_of(byte: u8) -> Option<u8> {
+    let pair = ESCAPES.iter().find(|(_, escaped)| *escaped == byte);
+    pair.map(|(plain, _)| *plain)
 }
 
 /// Reverses [`escape`], and the percent-encoding of separators.
 fn unescape(authority: &str) -> String {
     let plain = authority
         .bytes()
-        .map(|byte| char::from(original(byte).unwrap_or(byte)));
+        .map(|byte| char::from(original_of(byte).unwrap_or(byte)));
     let separators = [("%2C", ","), ("%3A", ":"), ("%5B", "["), ("%5D", "]")];
     separators
         .iter()
@@ -249,37 +251,36 @@ fn endpoints(authority: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Replaces a request's escaped [`Authority`] with one of its endpoints.
+/// Replaces a request's [`Authority`] with a single `host:port`, if the authority was escaped or lists several endpoints.
 ///
-/// The request does not show which endpoint of a list the client has dialled. If any endpoint's host name selects a group, the
-/// request goes to that group.
+/// The request does not show which endpoint of a list the client has dialled. The first endpoint whose host name selects a group
+/// is chosen, or else the first of the list. Endpoints that select different groups are an error.
 pub(crate) fn restore<B>(request: &mut Request<B>, routes: &Routes) -> Result<(), Status> {
     let stored = request.extensions_mut().get_mut::<Authority>();
     // A comma or a substitute shows that the authority is a list of endpoints, or was escaped.
-    let is_special = |byte| byte == b',' || original(byte).is_some();
+    let is_special = |byte| byte == b',' || original_of(byte).is_some();
     let Some(Authority(authority)) = stored.filter(|stored| stored.0.bytes().any(is_special))
     else {
         return Ok(());
     };
-    let original = unescape(authority);
-    // The chosen endpoint, and the group that its host name selects, if any.
-    let mut chosen = None;
-    for endpoint in endpoints(&original) {
-        match (&chosen, routes.in_host(endpoint)?) {
-            (Some((_, Some(first))), Some(second)) if *first != second => {
+    let unescaped = unescape(authority);
+    let mut first_with_group = None;
+    for endpoint in endpoints(&unescaped) {
+        let Some(group) = routes.in_host(endpoint)? else {
+            continue;
+        };
+        match &first_with_group {
+            None => first_with_group = Some((endpoint, group)),
+            Some((_, first_group)) if *first_group != group => {
                 return Err(Status::invalid_argument(format!(
-                    "multiraft: the client's endpoints name both group {first} and group {second}"
+                    "multiraft: the client's endpoints name both group {first_group} and group {group}"
                 )));
             }
-            // Take the first endpoint, and replace it with the first one that names a group.
-            (None, named_group) | (Some((_, None)), named_group @ Some(_)) => {
-                chosen = Some((endpoint, named_group));
-            }
-            // Keep the earlier choice.
-            (Some(_), _) => {}
+            Some(_) => {}
         }
     }
-    if let Some((endpoint, _)) = chosen {
+    let chosen = first_with_group.map(|(endpoint, _)| endpoint);
+    if let Some(endpoint) = chosen.or_else(|| endpoints(&unescaped).next()) {
         endpoint.clone_into(authority);
     }
     Ok(())

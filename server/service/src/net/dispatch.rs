@@ -11,12 +11,12 @@
 //! A call that this node cannot serve is [forwarded](crate::net::forward) to a member of its group. Forwarded calls travel on a
 //! *tunnel*, which is a connection between two nodes that many clients share.
 //!
-//! A node whose log or store has failed forwards calls too, and keeps its connections so that an operator can query its status.
-//! If such a node cannot forward a call from an official gRPC library, the call ends with `REFUSED_STREAM`. Those libraries then
-//! retry once on another connection.
+//! A *failed* node, whose log or store has failed, forwards calls too. It keeps its connections so that an operator can query its
+//! status. If it cannot forward a call from an official gRPC library, it resets the call's HTTP/2 stream with `REFUSED_STREAM`.
+//! Those libraries then retry once on another connection.
 //!
-//! The dispatcher *resolves* a call once: it looks up the call's group and credentials. The metrics, the routing and the handler
-//! share the result (`groups/gate/call.rs`). A call is resolved again if it has had to wait, or if a peer has forwarded it.
+//! The dispatcher *resolves* a call: it looks up the call's group and credentials. The metrics, the routing and the handler share
+//! the result (`groups/gate/call.rs`). The lookup is repeated only if the call has had to wait, or if a peer has forwarded it.
 //!
 //! Each connection has a credit *balance*, which limits the work that no group's rate limit covers. Such work lowers the balance, and
 //! a connection is not read while its balance is negative (see [`crate::admission::address`]).
@@ -107,7 +107,8 @@ pub(crate) struct Dispatcher<K> {
     pub failed: Gauge,
     /// The access rules, or `None` if clients are not authenticated.
     pub access: Option<SharedAccess>,
-    /// The rules that map host names to groups. They choose one host if an old client lists several in its `:authority`.
+    /// The rules that map host names to groups (not HTTP routes). They choose one host if an old client lists several in its
+    /// `:authority`.
     pub routes: Option<Routes>,
     /// Forwards calls to other nodes. If it is `None`, no call is forwarded, and no tunnel is accepted.
     pub forwarder: Option<Arc<Forwarder>>,
@@ -123,11 +124,10 @@ impl<K: DirectKvService> Dispatcher<K> {
     ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
         let method = Method::of(request.uri().path());
-        // `open` holds the call's reservations in the memory budgets. `call`, below, counts the call in the metrics.
-        let (open, from) = client.open(method, request.headers());
+        let (reservations, from) = client.open_call(method, request.headers());
         let identified = self.identify(&mut request, method, client, from);
         let is_grpc_call = is_grpc(&request);
-        let (call, resolved) = self.begin(&mut request, method, &open);
+        let (counted_call, resolved) = self.resolve_and_count(&mut request, method, &reservations);
         let timeout = convert::timeout(request.headers()).filter(|_| is_grpc_call);
         let is_node_api = matches!(method.kind, Kind::Node(_));
         // The outcome decides how the call affects the connection's balance. A data call with a single request is paid for by its
@@ -137,11 +137,11 @@ impl<K: DirectKvService> Dispatcher<K> {
             true => Outcome::Served,
             false => Outcome::Failed,
         };
-        // Whether the client's library repeats this call on another connection after `REFUSED_STREAM`.
-        let client_retries =
+        // `REFUSED_STREAM` makes the client's library retry such a call on another connection.
+        let is_retryable =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
         // A lock or election call that has started must not be retried, because it may already have joined the wait queue.
-        let may_retry = client_retries && method.kind != Kind::LockOrElection;
+        let is_retryable_once_started = is_retryable && method.kind != Kind::LockOrElection;
         let is_unary_kv_call =
             is_grpc_call && method.kind == Kind::Keys && method.shape == Shape::Unary;
         let kv_service = self.kv_service.as_ref();
@@ -151,31 +151,33 @@ impl<K: DirectKvService> Dispatcher<K> {
             let target = self.target(&mut request, method, json.is_some(), client);
             let request = request.map(|body| match json {
                 Some((endpoint, version)) => {
-                    Either::Right(endpoint.requests(body, version, Arc::clone(&open)))
+                    Either::Right(endpoint.grpc_body(body, version, Arc::clone(&reservations)))
                 }
                 None => Either::Left(body),
             });
-            Ok((RequestBody::of(request, method, Arc::clone(&open))?, target))
+            Ok((
+                RequestBody::of(request, method, Arc::clone(&reservations))?,
+                target,
+            ))
         });
         let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
-        // A failed node refuses a call that it does not forward, if the client then tries another connection.
-        let is_refused = self.failed.get() != 0 && client_retries && !is_forwarded;
-        let for_router = |request| RequestBody::for_router(request, &client.batches);
-        let serve = |request| -> BoxFuture<_, _> {
+        let is_refused_by_failed_node = self.failed.get() != 0 && is_retryable && !is_forwarded;
+        let with_router_body = |request| RequestBody::for_router(request, &client.batches);
+        let serve_locally = |request| -> BoxFuture<_, _> {
             if let Some(kv_service) = kv_service {
                 return kv_service.clone().call(request);
             }
-            let reply = self.router.clone().call(for_router(request));
+            let reply = self.router.clone().call(with_router_body(request));
             Box::pin(async { reply.await.map(|response| response.map(Body::new)) })
         };
         let reply: BoxFuture<_, _> = match admitted {
-            Ok((request, Target::Local)) => serve(request),
+            Ok((request, Target::Local)) => serve_locally(request),
             Ok((request, Target::LocalForPeer(forwarder, group))) => {
                 // The call fails early if the replica becomes unable to serve it, so that the peer can try another member.
-                serve_until_abandoned(serve(request), forwarder, group, method)
+                serve_until_abandoned(serve_locally(request), forwarder, group, method)
             }
             Ok((request, Target::Forward(forwarder, destination))) => {
-                let call = (for_router(request), Arc::clone(&open));
+                let call = (with_router_body(request), Arc::clone(&reservations));
                 let credentials = Credentials {
                     chain: Arc::clone(&client.chain),
                     bearer,
@@ -189,7 +191,7 @@ impl<K: DirectKvService> Dispatcher<K> {
                 })
             }
             Ok((request, Target::Refuse(status))) => {
-                drain_and_refuse(request, method, Arc::clone(&open), status)
+                drain_and_refuse(request, method, Arc::clone(&reservations), status)
             }
             Err(status) => {
                 let mut refusal = status.into_http();
@@ -208,14 +210,14 @@ impl<K: DirectKvService> Dispatcher<K> {
         let deadline = timeout.map(|timeout| Box::pin(tokio::time::sleep(timeout)));
         ResponseFuture {
             reply,
-            call,
+            counted_call,
             resolved,
-            open: Some(open),
+            reservations: Some(reservations),
             deadline,
             is_node_api,
             outcome,
-            is_refused,
-            may_retry,
+            is_refused_by_failed_node,
+            is_retryable_once_started,
         }
     }
 
@@ -233,18 +235,21 @@ impl<K: DirectKvService> Dispatcher<K> {
 
     /// Resolves a call's group and credentials. Counts the call for the node, and for its group if the group is on this node.
     /// Returns the handle that counts the call, and the resolved group and credentials.
-    fn begin(
+    fn resolve_and_count(
         &self,
         request: &mut Request<Incoming>,
         method: Method,
-        open: &OpenCall,
+        reservations: &OpenCall,
     ) -> (Option<Call>, Option<Arc<ResolvedCall>>) {
         if !is_grpc(request) {
             return (None, None);
         }
         let forwarder = self.forwarder.as_ref().filter(|_| method.is_etcd_api());
-        let resolved = forwarder.and_then(|forwarder| forwarder.resolve(request, open));
-        let (path, group) = (request.uri().path(), open.group.get().map(Arc::as_ref));
+        let resolved = forwarder.and_then(|forwarder| forwarder.resolve(request, reservations));
+        let (path, group) = (
+            request.uri().path(),
+            reservations.group.get().map(Arc::as_ref),
+        );
         (self.requests.begin_for(path, group), resolved)
     }
 
@@ -325,32 +330,33 @@ fn retries_refused_streams(headers: &HeaderMap) -> bool {
     products.any(|product| product.starts_with(b"grpc-"))
 }
 
-/// A request in progress, which resolves to its response.
+/// A request in progress, which completes with its response.
 struct ResponseFuture {
     reply: Reply,
     /// Counts the call in the metrics.
-    call: Option<Call>,
-    /// The call's resolved group and credentials. They expire after the first poll, because they may change while the call waits.
+    counted_call: Option<Call>,
+    /// The call's group and credentials. This cached lookup expires after the first poll, because both may change while the call
+    /// waits.
     resolved: Option<Arc<ResolvedCall>>,
     /// The call's reservations in its connection's budgets.
-    open: Option<Arc<OpenCall>>,
+    reservations: Option<Arc<OpenCall>>,
     /// The client's deadline. The node enforces it too, because a lost connection may never deliver the cancellation.
     deadline: Option<Pin<Box<Sleep>>>,
-    /// Whether the call belongs to the Node API, which reports timeouts differently from etcd's API.
+    /// Whether the call belongs to multiraft's own Node API, which reports timeouts differently from etcd's API.
     is_node_api: bool,
     /// How the call affects the connection's balance. An error code in the response overrides it.
     outcome: Outcome,
-    /// Whether the node has failed, and refuses the call without running it.
-    is_refused: bool,
-    /// Whether the client retries a refused call on another connection by itself.
-    may_retry: bool,
+    /// Whether the call ends with `REFUSED_STREAM` without being run, because this node has failed and cannot forward it.
+    is_refused_by_failed_node: bool,
+    /// Whether the call may still end with `REFUSED_STREAM` after it has started. The client then retries it on another connection.
+    is_retryable_once_started: bool,
 }
 
 impl Future for ResponseFuture {
     type Output = Result<Response<Body>, h2::Error>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if self.is_refused {
+        if self.is_refused_by_failed_node {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
         let polled = self.reply.as_mut().poll(cx);
@@ -371,18 +377,19 @@ impl Future for ResponseFuture {
         };
         // `ELSEWHERE` marks a call that had no effect, and that another node can serve. A refused stream makes the client's
         // library retry it. Otherwise a client that balances over three endpoints would see every third write fail.
-        if self.may_retry && response.headers().contains_key(ELSEWHERE) {
+        if self.is_retryable_once_started && response.headers().contains_key(ELSEWHERE) {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
         // Each `follow` wraps the response: the first to count its final status, the second to keep the call's reservations
         // until the response is sent.
-        let mut response = match self.call.take() {
-            Some(call) => call.follow(response),
+        let mut response = match self.counted_call.take() {
+            Some(counted_call) => counted_call.follow(response),
             None => response,
         };
-        if let Some(open) = self.open.take() {
-            open.set_outcome(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
-            response = open.follow(response);
+        if let Some(reservations) = self.reservations.take() {
+            reservations
+                .set_outcome(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
+            response = reservations.follow(response);
         }
         Poll::Ready(Ok(response))
     }
@@ -410,7 +417,7 @@ struct Client<K> {
 impl<K> Client<K> {
     /// Registers a new call in the budgets, and returns it with its client's address. A forwarded call is charged to the original
     /// client's address, not to the peer's.
-    fn open(&self, method: Method, headers: &HeaderMap) -> (Arc<OpenCall>, SocketAddr) {
+    fn open_call(&self, method: Method, headers: &HeaderMap) -> (Arc<OpenCall>, SocketAddr) {
         let origin = self.is_tunnel.then(|| forward::client_address(headers));
         let Some(from) = origin.flatten() else {
             return (self.usage.open(method), self.from);
@@ -507,6 +514,15 @@ pub(super) fn tunnel_builder() -> Builder<TokioExecutor> {
     builder
 }
 
+/// Why the node closes a connection.
+enum Closing {
+    /// The client may no longer use the connection, for this reason.
+    AccessLost(&'static str),
+    /// The monitor of the connection's usage has given up on it, for example because it is idle.
+    ByMonitor(CloseReason),
+    NodeStopping,
+}
+
 /// Accepts connections until `shutdown` completes, and returns when all of them have ended.
 pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     mut port: Listener,
@@ -529,9 +545,9 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             (connection, slot) = port.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        // The next two futures, and `access_lost`, `revocation` and `monitor` below, complete when the connection must be closed.
+        // These two futures complete when the connection must be closed. `close_signal`, below, combines them with others.
         let certificate_invalid = port.certificate_invalid(&connection);
-        let closed = Box::pin(connection.options.closed());
+        let port_closed = Box::pin(connection.options.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
         // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
@@ -577,32 +593,31 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             Box::pin(access_lost),
             Box::pin(monitor),
         );
-        // The signal is `Err` if the client has lost access, `Ok(Some(_))` if `monitor` closes the connection (for example, an idle
-        // one), and `Ok(None)` if the node is stopping. `when_woken` polls these rare events only when one of them has fired.
+        // `when_woken` polls these rare events only when one of them has fired.
         let close_signal = when_woken(async move {
             tokio::select! {
-                () = certificate_invalid => Err("its certificate has expired, or is revoked"),
-                () = closed => Err("its port no longer serves its group"),
-                () = access_lost => Err("it has no name, or has lost a right"),
-                Some(()) = revocation => Err("its tenant is deleted, or its credentials are revoked"),
-                close_reason = monitor, if !is_tunnel => Ok(Some(close_reason)),
-                _ = stopping.changed() => Ok(None),
+                () = certificate_invalid => Closing::AccessLost("its certificate has expired, or is revoked"),
+                () = port_closed => Closing::AccessLost("its port no longer serves its group"),
+                () = access_lost => Closing::AccessLost("it has no name, or has lost a right"),
+                Some(()) = revocation => Closing::AccessLost("its tenant is deleted, or its credentials are revoked"),
+                close_reason = monitor, if !is_tunnel => Closing::ByMonitor(close_reason),
+                _ = stopping.changed() => Closing::NodeStopping,
             }
         });
         let serving = async move {
             let _slot = slot;
             let ended = tokio::select! {
                 ended = http_connection.as_mut() => ended,
-                close_signal = close_signal => match close_signal {
-                    Err(reason) => Err(reason.into()),
-                    Ok(Some(close_reason)) => {
+                closing = close_signal => match closing {
+                    Closing::AccessLost(reason) => Err(reason.into()),
+                    Closing::ByMonitor(close_reason) => {
                         if close_reason == CloseReason::Idle {
                             http_connection.as_mut().graceful_shutdown();
                             drop(tokio::time::timeout(limits.timeout, http_connection).await);
                         }
                         Err(close_reason.into())
                     }
-                    Ok(None) => {
+                    Closing::NodeStopping => {
                         http_connection.as_mut().graceful_shutdown();
                         http_connection.await
                     }
@@ -612,7 +627,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
                 tracing::debug!(error, "a client's connection has failed");
             }
         };
-        // The two wrappers run on each poll: one flushes the combined writes, and the other admits the next batch of frames.
+        // On each poll, `cork` flushes the buffered writes, and `batches` admits the next batch of frames.
         clients.spawn(cork.drive(batches.drive(serving)));
     }
     drop((port, tunnels));
@@ -647,14 +662,14 @@ mod tests {
         });
         let response = ResponseFuture {
             reply,
-            call: None,
+            counted_call: None,
             resolved: Some(resolved),
-            open: None,
+            reservations: None,
             deadline: None,
             is_node_api: false,
             outcome: Outcome::Served,
-            is_refused: false,
-            may_retry: false,
+            is_refused_by_failed_node: false,
+            is_retryable_once_started: false,
         };
         response.await.unwrap();
     }
@@ -663,14 +678,14 @@ mod tests {
     async fn a_call_times_out_at_the_clients_deadline() {
         let responding = |reply, millis, is_node_api| ResponseFuture {
             reply,
-            call: None,
+            counted_call: None,
             resolved: None,
-            open: None,
+            reservations: None,
             deadline: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_node_api,
             outcome: Outcome::Served,
-            is_refused: false,
-            may_retry: false,
+            is_refused_by_failed_node: false,
+            is_retryable_once_started: false,
         };
         // etcd's API must return etcd's own timeout error. After any other error, etcd's clients repeat the write.
         for (is_node_api, code) in [(true, Code::DeadlineExceeded), (false, Code::Unavailable)] {

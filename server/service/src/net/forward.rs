@@ -8,7 +8,8 @@
 //!
 //! The dispatcher passes such a call to the `Forwarder`, and it then takes these steps:
 //! 1. [`route`] decides whether the call is forwarded, and [`members`] lists the nodes to try.
-//! 2. [`offer`] sends the call to one member after another, with the client's identity in its headers ([`envelope`]).
+//! 2. [`offer`] sends the call to one member after another, with the client's identity in its headers ([`envelope`]). If all
+//!    decline, a second round offers the call as a last resort.
 //! 3. On each member, [`receive`] accepts or declines the call by its [`Fitness`], which says how well its replica can serve.
 //! 4. [`relay`](mod@relay) passes the response back to the client.
 //!
@@ -17,8 +18,8 @@
 //!
 //! Invariants:
 //! - A call gains no rights. It carries the client's certificate chain and tokens, and never an identity of the node.
-//!   The member verifies them against its own CAs, revocation lists and names. The forwarding node vouches only that
-//!   the client has the certificate's key. That trust adds no risk, because a node of the cluster could join the group anyway.
+//!   The member verifies them against its own CAs, revocation lists and names. It trusts the forwarding node only for the fact
+//!   that the client has the certificate's key. That trust adds no risk, because a node of the cluster could join the group anyway.
 //! - A token or password that arrived over TLS is forwarded over TLS, or not at all.
 //! - A forwarded call is never forwarded again, so there are no loops.
 //! - A call goes to a second member only if it has had no effect on the first member, or if it is read-only.
@@ -66,8 +67,9 @@ use crate::methods::Method;
 
 /// The response header of a member that has declined a forwarded call without any effect.
 const DECLINED: &str = "multiraft-declined";
-/// In a response, this header means that the member has declined, but would accept the call if no other member does. In a request,
-/// it means that all members have declined once, because none is [`Fitness::Fit`].
+/// The header for the second round of offers, the *last resort*, which follows if all members decline in the first round.
+/// - In a response, it means that the member declines now, but would accept the call in the second round.
+/// - In a request, it marks the second round.
 const LAST_RESORT: &str = "multiraft-leaderless";
 /// Sent with [`LAST_RESORT`] by a member whose disk hangs or is full ([`Fitness::Sick`]), as opposed to a member that
 /// waits for a leader or is catching up ([`Fitness::Waiting`]).
@@ -122,7 +124,8 @@ pub(crate) enum ForwardTarget {
 
 /// The nodes that may serve a call.
 pub(crate) struct Route {
-    /// The group as the client named it. A name may have moved to another id meanwhile. `None` if the call addresses a node.
+    /// The group's name or id, as the client gave it. The receiver looks a name up again, because it may have moved to another group.
+    /// `None` if the call addresses a node.
     group_ref: Option<GroupRef>,
     /// The id of the group, if it is known here.
     group_id: Option<GroupId>,
@@ -159,24 +162,24 @@ impl Forwarder {
         self.node.transport.tunnels()
     }
 
-    /// Finds the group and the credentials of a call, and stores them in the request. The group's metrics are attached to `open`.
+    /// Finds the group and the credentials of a call, and stores them in the request. The group's metrics are attached to `open_call`.
     ///
     /// Returns `None` on an error. The call's handler then meets the same error, and reports it.
     pub fn resolve<B>(
         &self,
         request: &mut Request<B>,
-        open: &OpenCall,
+        open_call: &OpenCall,
     ) -> Option<Arc<ResolvedCall>> {
         let gate = &self.node.gate;
-        let call = with_metadata(request, |metadata, extensions| {
+        let resolved = with_metadata(request, |metadata, extensions| {
             self.resolve_without_audit(metadata, extensions)
         })
         .ok()?;
-        if let Some(counts) = gate.counts(call.group) {
-            open.group.get_or_init(|| counts);
+        if let Some(counts) = gate.counts(resolved.group) {
+            open_call.group.get_or_init(|| counts);
         }
-        request.extensions_mut().insert(Arc::clone(&call));
-        Some(call)
+        request.extensions_mut().insert(Arc::clone(&resolved));
+        Some(resolved)
     }
 
     /// Finds the group and the credentials of a call. A refusal is not audited here, because the call's handler audits it.
@@ -229,24 +232,25 @@ impl Forwarder {
     /// The call is routed again after each wait, because the catalog or the local replica may have changed meanwhile.
     pub async fn forward(
         self: Arc<Self>,
-        (request, call): (Request<Body>, Arc<OpenCall>),
+        (request, open_call): (Request<Body>, Arc<OpenCall>),
         (target, protocol): (ForwardTarget, Protocol),
-        client: Credentials,
+        credentials: Credentials,
         mut local_router: Router,
     ) -> Result<Response<Body>, Status> {
         let (mut head, body) = request.into_parts();
         head.extensions.remove::<Arc<ResolvedCall>>(); // the cached group may be stale after a wait
         let method = Method::of(head.uri.path());
         let upload_error = UploadError::default();
-        let upload = Upload::of(body, method, &call, &upload_error).await?;
-        let mut offer = Offer::new(&self, head, upload, method, client, &call);
+        let upload = Upload::of(body, method, &open_call, &upload_error).await?;
+        let mut offer = Offer::new(&self, head, upload, method, credentials, &open_call);
+        // The target becomes `None` if this node can serve the call after all. A `break` also leaves the call to this node.
         let mut target = Some(target);
         let mut is_catalog_current = false;
         while let Some(current_target) = &target {
             match current_target {
-                // The directory has no such group, and the local service reports that error.
+                // Even the current catalog has no such group. The local service reports that error.
                 ForwardTarget::UnknownGroup if is_catalog_current => {
-                    self.check_no_unnamed_replica()?;
+                    self.refuse_if_replica_is_unnamed()?;
                     break;
                 }
                 // Wait for a current catalog, and route again.
@@ -254,11 +258,11 @@ impl Forwarder {
                     self.agent.await_current_records().await?;
                     is_catalog_current = true;
                 }
-                // The local replica has caught up meanwhile, so route again.
+                // The guard waits briefly for a replaying local replica. If that replica catches up, the call is routed again.
                 ForwardTarget::Nodes(route) if self.wait_for_replay(route).await => {}
                 ForwardTarget::Nodes(route) => {
                     let outcome = offer.send_to_members(route).await;
-                    match outcome.map_err(|status| upload_error.or(status))? {
+                    match outcome.map_err(|status| upload_error.recorded_or(status))? {
                         OfferOutcome::Accepted(response) => {
                             // The relayed response counts against this group's limits. Id 0 stands for an unknown group.
                             let group = route.group_id.unwrap_or(GroupId(0));
@@ -275,7 +279,7 @@ impl Forwarder {
                         }
                         OfferOutcome::Retry => tokio::time::sleep(ROUTE_RETRY_INTERVAL).await,
                         OfferOutcome::Local => {
-                            self.check_stream_for_unknown_name(route, method)?;
+                            self.refuse_stream_if_name_may_be_local(route, method)?;
                             break;
                         }
                     }
@@ -305,11 +309,12 @@ impl Forwarder {
         tokio::time::timeout(REPLAY_TIMEOUT, backend.catch_up(group)).await == Ok(Ok(()))
     }
 
-    /// Fails with UNAVAILABLE if a group name that the directory does not know could belong to a local replica.
+    /// Fails with UNAVAILABLE if a local replica does not know its group's name yet. A name that the catalog lacks may then belong to
+    /// that replica, so `NOT_FOUND` could be wrong.
     ///
     /// A replica learns its group's name from its data or from the catalog. A witness (a voter without data) has neither while its
     /// group is being added to the directory.
-    fn check_no_unnamed_replica(&self) -> Result<(), Status> {
+    fn refuse_if_replica_is_unnamed(&self) -> Result<(), Status> {
         let catalog = self.node.gate.backend().catalog();
         let is_unnamed = |group: &GroupId| {
             catalog.group(group.0).is_none() && self.fitness(*group) == Fitness::Unable
@@ -322,10 +327,15 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Refuses a stream with UNAVAILABLE if its unknown group name could belong to a local replica that has no state yet.
+    /// Fails with UNAVAILABLE if no member has accepted a stream, this node does not know the stream's group name, and that name
+    /// could belong to a local replica that has no state yet.
     ///
     /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
-    fn check_stream_for_unknown_name(&self, route: &Route, method: Method) -> Result<(), Status> {
+    fn refuse_stream_if_name_may_be_local(
+        &self,
+        route: &Route,
+        method: Method,
+    ) -> Result<(), Status> {
         let is_name_unknown = route.group_id.is_none();
         if is_name_unknown && method.has_response_stream() && self.replicas().has_unready_replica()
         {

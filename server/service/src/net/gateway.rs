@@ -52,8 +52,9 @@ static ENDPOINTS: LazyLock<FxHashMap<&str, Endpoint>> = LazyLock::new(|| {
     methods::gateway_paths().map(endpoint).collect()
 });
 
-/// Rewrites the head of a gateway request into its gRPC form, and returns the method that it calls. Returns `None` if the request is
-/// not for the gateway.
+/// Rewrites the head of a gateway request into its gRPC form, and returns the method that it calls.
+///
+/// `None` means that the request is not for the gateway. `Some(Err(_))` means that the gateway refuses it.
 pub(super) fn translate<B>(request: &mut Request<B>) -> Option<Result<&'static Endpoint, Status>> {
     let endpoint = ENDPOINTS.get(endpoint_path(request)?);
     let endpoint = endpoint.ok_or_else(|| Status::not_found("Not Found"));
@@ -99,13 +100,13 @@ impl Endpoint {
     }
 
     /// Converts a JSON request body into gRPC messages. For a call with a single request, an empty body means `{}`.
-    pub fn requests(&self, body: Incoming, version: Version, call: Arc<OpenCall>) -> Body {
+    pub fn grpc_body(&self, body: Incoming, version: Version, open_call: Arc<OpenCall>) -> Body {
         let reader = JsonRequestReader {
             body: Some(body),
-            requests: Requests::new(self.method.input(), call.message_bytes()),
+            decoder: Requests::new(self.method.input(), open_call.message_bytes()),
             needs_message: !self.method.is_client_streaming(),
             http1_bytes: (version < Version::HTTP_2).then_some(0),
-            call,
+            open_call,
         };
         Body::new(StreamBody::new(try_unfold(reader, async |mut reader| {
             let message = reader.next().await?;
@@ -127,8 +128,8 @@ impl Endpoint {
             Some(_) | None => messages.next().await,
         };
         let body = match first {
-            Ok(Some(first)) if is_stream => Ok(self.stream(first, messages)),
-            Ok(Some(first)) => self.unary(first),
+            Ok(Some(first)) if is_stream => Ok(self.stream_body(first, messages)),
+            Ok(Some(first)) => self.unary_body(first),
             Ok(None) => Ok(Body::empty()),
             Err(status) => Err(status),
         };
@@ -143,8 +144,8 @@ impl Endpoint {
     }
 
     /// Converts a single response message. A large one is converted piece by piece, as the client reads it.
-    fn unary(&self, Received { message, frames }: Received) -> Result<Body, Status> {
-        let mut writer = ResponseWriter::new(self.method.output(), message);
+    fn unary_body(&self, Received { bytes, frames }: Received) -> Result<Body, Status> {
+        let mut writer = ResponseWriter::new(self.method.output(), bytes);
         let frames = Arc::new(frames);
         let mut next_piece = move || {
             let mut piece = String::new();
@@ -159,6 +160,7 @@ impl Endpoint {
         if is_done {
             return Ok(Body::new(Full::new(first)));
         }
+        // The state of the stream is the function `next_piece`, or `None` after the last piece.
         let rest = try_unfold(Some(next_piece), async |next_piece| {
             let Some(mut next_piece) = next_piece else {
                 return Ok::<_, Status>(None);
@@ -172,14 +174,15 @@ impl Endpoint {
     }
 
     /// Converts a response stream. Each message is one line and one chunk, because some clients parse a chunk at a time.
-    fn stream(&self, first: Received, messages: ResponseReader) -> Body {
+    fn stream_body(&self, first: Received, messages: ResponseReader) -> Body {
         let output = self.method.output();
-        let line = move |Received { message, frames }| {
+        let to_line = move |Received { bytes, frames }| {
             let mut line = String::from(r#"{"result":"#);
-            ResponseWriter::new(output.clone(), message).write(&mut line, usize::MAX)?;
+            ResponseWriter::new(output.clone(), bytes).write(&mut line, usize::MAX)?;
             line.push_str("}\n");
             Ok(attach_guard(line.into(), frames))
         };
+        // The state of the stream is the reader, or `None` after an error.
         let rest = unfold(Some(messages), async |messages| {
             let mut messages = messages?;
             let next = messages.next().await.transpose()?;
@@ -188,9 +191,10 @@ impl Endpoint {
         });
         let all = once(std::future::ready(Ok(first))).chain(rest);
         Body::new(StreamBody::new(all.map(move |next| {
-            let line = next.and_then(&line);
+            let line = next.and_then(&to_line);
+            let is_stream = true;
             Ok::<_, Status>(Frame::data(
-                line.unwrap_or_else(|status| error_body(&status, true)),
+                line.unwrap_or_else(|status| error_body(&status, is_stream)),
             ))
         })))
     }
@@ -201,13 +205,13 @@ struct JsonRequestReader {
     /// The body, or `None` once it has ended.
     body: Option<Incoming>,
     /// Parses the JSON objects, and converts each into a gRPC message.
-    requests: Requests,
+    decoder: Requests,
     /// Whether the call takes exactly one message, and none has arrived yet.
     needs_message: bool,
     /// The number of bytes received so far, if the body arrives over HTTP/1.
     http1_bytes: Option<usize>,
     /// The call's share of its connection's memory budget and rate limit.
-    call: Arc<OpenCall>,
+    open_call: Arc<OpenCall>,
 }
 
 impl JsonRequestReader {
@@ -216,16 +220,17 @@ impl JsonRequestReader {
         let mut deadline = None;
         while let Some(body) = &mut self.body {
             let started_at = Instant::now();
-            let message = self.requests.next_message();
+            let message = self.decoder.next_message();
             let decoded_bytes = message.iter().flatten().map(Bytes::len).sum();
             // The decoding time counts toward the connection's rate limit.
-            self.call.on_decoding(started_at.elapsed(), decoded_bytes);
+            self.open_call
+                .on_decoding(started_at.elapsed(), decoded_bytes);
             if let Some(message) = message? {
                 self.needs_message = false;
                 return Ok(Some(message));
             }
             // `end` succeeds if no object is incomplete.
-            let frame = if self.requests.end().is_ok() {
+            let frame = if self.decoder.end().is_ok() {
                 body.frame().await // a stream may be idle between two messages
             } else {
                 let deadline = *deadline.get_or_insert(started_at + MESSAGE_TIME);
@@ -235,21 +240,21 @@ impl JsonRequestReader {
             };
             let Some(frame) = frame else {
                 self.body = None;
-                self.requests.end()?;
+                self.decoder.end()?;
                 break;
             };
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             let data = frame.into_data().unwrap_or_default();
-            // The connection's rate limit cannot tell an HTTP/1 body from headers, and has charged these bytes at the higher price of
-            // headers. Refund the difference.
+            // The connection's rate limit has already charged these bytes, at the higher price of headers, because it cannot tell an
+            // HTTP/1 body from headers. `on_http1_body` refunds the difference.
             if let Some(bytes) = &mut self.http1_bytes {
-                self.call
+                self.open_call
                     .balance()
                     .on_http1_body(*bytes..*bytes + data.len());
                 *bytes += data.len();
             }
-            let buffered_bytes = self.requests.feed(&data);
-            if !self.call.try_reserve_if_large(buffered_bytes) {
+            let buffered_bytes = self.decoder.feed(&data);
+            if !self.open_call.try_reserve_if_large(buffered_bytes) {
                 return Err(BackendError::Busy.into());
             }
         }
@@ -266,9 +271,9 @@ struct ResponseReader {
     rest: Bytes,
 }
 
-/// Bytes that were read from a gRPC response.
+/// A message, or the prefix of one, that was read from a gRPC response.
 struct Received {
-    message: Bytes,
+    bytes: Bytes,
     /// The original frames. Dropping them releases the response's memory reservation, so they must live as long as the JSON.
     frames: Vec<Bytes>,
 }
@@ -280,23 +285,23 @@ impl ResponseReader {
             return Ok(None);
         };
         let mut length = [0; 4];
-        length.copy_from_slice(&prefix.message[1..]);
+        length.copy_from_slice(&prefix.bytes[1..]);
         let message = self.take(u32::from_be_bytes(length) as usize).await?;
         let mut message = message.ok_or(BackendError::Timeout)?;
         message.frames.extend(prefix.frames);
         Ok(Some(message))
     }
 
-    /// Reads the next `bytes` bytes. Returns `None` if the call has ended without an error.
-    async fn take(&mut self, mut bytes: usize) -> Result<Option<Received>, Status> {
+    /// Reads the given number of bytes. Returns `None` if the call has ended without an error.
+    async fn take(&mut self, mut remaining: usize) -> Result<Option<Received>, Status> {
         let mut frames = Vec::new();
-        while bytes > 0 {
-            if self.rest.len() > bytes {
-                frames.push(self.rest.split_to(bytes));
+        while remaining > 0 {
+            if self.rest.len() > remaining {
+                frames.push(self.rest.split_to(remaining));
                 break;
             }
             if !self.rest.is_empty() {
-                bytes -= self.rest.len();
+                remaining -= self.rest.len();
                 frames.push(std::mem::take(&mut self.rest));
                 continue;
             }
@@ -309,11 +314,11 @@ impl ResponseReader {
             }
             self.rest = frame.into_data().unwrap_or_default();
         }
-        let message = match &frames[..] {
+        let bytes = match &frames[..] {
             [whole] => whole.clone(),
             parts => parts.concat().into(),
         };
-        Ok(Some(Received { message, frames }))
+        Ok(Some(Received { bytes, frames }))
     }
 }
 

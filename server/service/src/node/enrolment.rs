@@ -22,7 +22,8 @@ use crate::cluster::joining::{id_for_seat, is_final};
 use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
-/// How long a node with a seat and an empty disk waits for its id. A node whose id seems to be in use retries equally long.
+/// How long a node with a seat and an empty disk waits for its id. The limit also applies to the retries of an enrolment that is
+/// refused because the id seems to be in use.
 pub(super) const ID_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a starting node waits for its enrolment, or for a current copy of the records. After a timeout, it serves anyway.
@@ -54,18 +55,17 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
             return waiting::wait_for_id(settings, &transport_config).await;
         }
         let started_at = Instant::now();
-        let id = loop {
+        let assigned_id = loop {
             match timeout(ID_TIMEOUT, id_for_seat(&transport_config, settings)).await {
-                Ok(Ok(id)) => break id,
+                Ok(Ok(id)) => break NodeId::new(id),
                 Ok(Err(status)) if is_final(&status) || started_at.elapsed() > ID_TIMEOUT => {
                     return Err(refused(&status));
                 }
                 Ok(Err(_)) => sleep(RETRY_PAUSE).await,
-                // No node has id 0, so the timeout becomes the error below.
-                Err(_) => break 0,
+                Err(_timed_out) => break None,
             }
         };
-        NodeId::new(id).ok_or_else(|| {
+        assigned_id.ok_or_else(|| {
             NodeError::Enrolment(format!("the cluster's directory has given seat {seat} no id: start again when it has a leader"))
         })
     } else {
@@ -107,9 +107,11 @@ pub(super) async fn enrol_and_sync(
     has_groups: bool,
 ) -> Result<(), NodeError> {
     if settings.waits_for_cluster {
-        let files = SeatFiles(&settings.config.data_dir);
-        // If this node has accepted an operator's request to create the cluster, it now creates ("founds") the directory.
-        if let Some(request) = files.accepted()? {
+        let files = SeatFiles {
+            data_dir: &settings.config.data_dir,
+        };
+        // While it waited for its id, this node may have accepted an operator's order to create the cluster. It now does so.
+        if let Some(request) = files.accepted_order()? {
             agent
                 .create_single_node_directory(&request)
                 .await
@@ -129,11 +131,12 @@ pub(super) async fn enrol_and_sync(
             Ok(Err(status)) if is_final(&status) || status.code() == Code::Aborted => {
                 return Err(refused(&status));
             }
+            // The start continues after a success, a temporary failure or a timeout.
             Ok(_) | Err(_) => break,
         }
     }
-    // `search` looks for the directory's leader, and applies the records in the responses. A node that was down would otherwise
-    // route by stale names and accept revoked credentials.
+    // `search` asks other nodes for the directory's leader, and updates the local records from their responses. A node that was down
+    // would otherwise route by stale names and accept revoked credentials.
     drop(timeout(START_TIMEOUT, agent.search()).await);
     Ok(())
 }

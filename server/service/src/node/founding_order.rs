@@ -5,6 +5,12 @@
 //!
 //! The command and the seat therefore communicate through files in the node's data directory. The command's request to create the
 //! cluster is the *order*. An order needs no credentials, and is lost if the disk is wiped or replaced.
+//!
+//! 1. The seat writes the file `WAITING`.
+//! 2. The command sees that file, and writes `ORDER`.
+//! 3. The seat removes `ORDER`, stores the request in `ACCEPTED`, and creates ("founds") the cluster. If it cannot do so yet, it
+//!    writes the reason to `WAITING` instead.
+//! 4. The command sees the node's copy of the cluster's records, which exists once the node is enrolled.
 
 use std::io::{self, ErrorKind};
 use std::num::NonZeroU64;
@@ -43,7 +49,7 @@ pub(super) const NO_RESPONSE: &str =
 /// The contents of the file [`WAITING`].
 #[derive(Message)]
 struct Notice {
-    /// Why an order was not accepted.
+    /// Why the seat has not accepted an order yet.
     #[prost(string, tag = "1")]
     obstacle: String,
     /// Whether `--join` names enough seats for the directory to grow to [`SAFE_VOTERS`] voters.
@@ -63,14 +69,14 @@ pub async fn order(
 ) -> Result<AdoptResponse, NodeError> {
     // This dry run with placeholder ids only validates the request.
     founding::found(NonZeroU64::MIN, request, 1, Vec::new()).map_err(|status| refused(&status))?;
-    let (files, started_at) = (SeatFiles(data_dir), Instant::now());
-    // `last_seen` is the last time at which the seat's file `WAITING` existed.
-    let (mut has_written_order, mut can_grow, mut last_seen) = (false, false, started_at);
-    let mut reported = String::new();
+    let (files, started_at) = (SeatFiles { data_dir }, Instant::now());
+    let (mut has_written_order, mut can_grow) = (false, false);
+    let mut notice_seen_at = started_at;
+    let mut reported_reason = String::new();
     let mut report = |reason: &str| {
-        if reason != reported {
+        if reason != reported_reason {
             on_wait(reason);
-            reason.clone_into(&mut reported);
+            reason.clone_into(&mut reported_reason);
         }
     };
     let obstacle = loop {
@@ -80,18 +86,16 @@ pub async fn order(
             let own_identity = multiraft_logdb::stored_identity(&data_dir.join("log"))?;
             let mut catalog = Catalog::default();
             catalog.apply(records);
-            let response = init_response(
-                &catalog,
-                own_identity
-                    .filter(|_| has_written_order)
-                    .map(|identity| identity.node.get()),
-            );
+            let ordered_node = own_identity
+                .filter(|_| has_written_order)
+                .map(|identity| identity.node.get());
+            let response = init_response(&catalog, ordered_node);
             let has_few_voters = catalog
                 .directory()
                 .is_some_and(|it| it.nodes.len() < SAFE_VOTERS);
             // `was_done` means that the cluster existed before this order.
-            if response.was_done || !(has_few_voters && can_grow) || started_at.elapsed() > timeout
-            {
+            let awaits_voters = !response.was_done && has_few_voters && can_grow;
+            if !awaits_voters || started_at.elapsed() > timeout {
                 return Ok(response);
             }
             report("the directory is founded, and is adding voters");
@@ -101,16 +105,17 @@ pub async fn order(
         match files.read::<Notice>(WAITING)? {
             Some(notice) if started_at.elapsed() > timeout => break notice.obstacle,
             Some(notice) => {
-                (last_seen, can_grow) = (Instant::now(), notice.can_grow);
+                (notice_seen_at, can_grow) = (Instant::now(), notice.can_grow);
                 // `NO_RESPONSE` is normal at first, so it is reported only after a while.
                 if notice.obstacle != NO_RESPONSE || started_at.elapsed() > SEAT_TIMEOUT {
                     report(&notice.obstacle);
                 }
-                if !std::mem::replace(&mut has_written_order, true) {
+                if !has_written_order {
+                    has_written_order = true;
                     files.write(ORDER, request)?;
                 }
             }
-            None if last_seen.elapsed() > SEAT_TIMEOUT.min(timeout) => {
+            None if notice_seen_at.elapsed() > SEAT_TIMEOUT.min(timeout) => {
                 break format!(
                     "no seat waits in {}: name the empty data directory of `serve --wait-for-cluster`, or leave out --waiting-seat \
                      for nodes that have data",
@@ -122,9 +127,10 @@ pub async fn order(
         }
         sleep(POLL_INTERVAL).await;
     };
-    // If the order file is gone, the seat has accepted the order, and it can no longer be withdrawn.
+    // The command gives up, and withdraws its order. If the order's file is already gone, the seat has taken the order.
+    let is_withdrawn = files.remove(ORDER)?;
     Err(NodeError::Enrolment(
-        if files.remove(ORDER)? || !has_written_order {
+        if is_withdrawn || !has_written_order {
             format!("nothing was founded: {obstacle}")
         } else {
             "the seat has taken the order, but is not enrolled yet: see its log".to_owned()
@@ -147,11 +153,13 @@ fn init_response(catalog: &Catalog, ordered_node: Option<u32>) -> AdoptResponse 
 
 /// Reads and writes the files [`WAITING`], [`ORDER`] and [`ACCEPTED`] in one data directory.
 #[derive(Clone, Copy)]
-pub(super) struct SeatFiles<'a>(pub &'a Path);
+pub(super) struct SeatFiles<'a> {
+    pub data_dir: &'a Path,
+}
 
 impl SeatFiles<'_> {
     /// Writes the file that shows that the seat waits, and why it has not created the cluster.
-    pub fn explain(self, settings: &NodeSettings, obstacle: &str) -> Result<(), NodeError> {
+    pub fn write_notice(self, settings: &NodeSettings, obstacle: &str) -> Result<(), NodeError> {
         let notice = Notice {
             obstacle: obstacle.to_owned(),
             can_grow: settings.join.len() >= SAFE_VOTERS,
@@ -160,22 +168,22 @@ impl SeatFiles<'_> {
     }
 
     /// Reads the command's order, if there is one.
-    pub fn order(self) -> Result<Option<InitRequest>, NodeError> {
+    pub fn read_order(self) -> Result<Option<InitRequest>, NodeError> {
         self.read(ORDER)
     }
 
     /// Removes the order. Returns whether it was still there.
-    pub fn take_order(self) -> Result<bool, NodeError> {
+    pub fn remove_order(self) -> Result<bool, NodeError> {
         self.remove(ORDER)
     }
 
     /// Stores the accepted request, so that a restart continues with it.
-    pub fn accept(self, request: &InitRequest) -> Result<(), NodeError> {
+    pub fn store_accepted_order(self, request: &InitRequest) -> Result<(), NodeError> {
         self.write(ACCEPTED, request)
     }
 
     /// Reads the accepted request, if there is one.
-    pub fn accepted(self) -> Result<Option<InitRequest>, NodeError> {
+    pub fn accepted_order(self) -> Result<Option<InitRequest>, NodeError> {
         self.read(ACCEPTED)
     }
 
@@ -187,20 +195,22 @@ impl SeatFiles<'_> {
     }
 
     fn read<M: Message + Default>(self, name: &str) -> Result<Option<M>, NodeError> {
-        self.if_present(name, checked_file::read(&self.0.join(name)))
+        self.if_present(name, checked_file::read(&self.data_dir.join(name)))
     }
 
     /// Removes a file. Returns whether it existed.
     fn remove(self, name: &str) -> Result<bool, NodeError> {
         Ok(self
-            .if_present(name, std::fs::remove_file(self.0.join(name)))?
+            .if_present(name, std::fs::remove_file(self.data_dir.join(name)))?
             .is_some())
     }
 
     fn write(self, name: &str, message: &impl Message) -> Result<(), NodeError> {
-        checked_file::write(&self.0.join(name), message).map_err(|error| self.failure(name, &error))
+        checked_file::write(&self.data_dir.join(name), message)
+            .map_err(|error| self.failure(name, &error))
     }
 
+    /// Turns the error for a missing file into `None`.
     fn if_present<T>(self, name: &str, result: io::Result<T>) -> Result<Option<T>, NodeError> {
         match result {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -209,6 +219,6 @@ impl SeatFiles<'_> {
     }
 
     fn failure(self, name: &str, error: &io::Error) -> NodeError {
-        NodeError::Enrolment(format!("{}: {error}", self.0.join(name).display()))
+        NodeError::Enrolment(format!("{}: {error}", self.data_dir.join(name).display()))
     }
 }

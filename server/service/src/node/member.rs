@@ -46,19 +46,20 @@ pub enum Entry {
 
 /// Asks the node at a peer address for the group's members, before this node has an id. Returns that node's cluster id too.
 ///
-/// `guess` has the expected ids of the cluster and of that peer. The outer error means that this node's credentials are
+/// `expected_ids` has the expected ids of the cluster and of that peer. The outer error means that this node's credentials are
 /// unusable. The inner error says why the peer has returned no members.
 pub async fn ask_for_members(
     peers: &PeerIdentity,
     member: &EtcdMember,
-    guess: (u64, NodeId),
+    expected_ids: (u64, NodeId),
     address: &PeerAddress,
 ) -> Result<Result<(u64, Membership), String>, NodeError> {
     let check = member.peer_check.clone();
-    let credentials = Credentials::open_with(&authentication(peers)?, check, guess.0, guess.1)?;
+    let (cluster_id, peer_id) = expected_ids;
+    let credentials = Credentials::open_with(&authentication(peers)?, check, cluster_id, peer_id)?;
     Ok(members_at(
         (&credentials, &member.peer_ports),
-        guess,
+        expected_ids,
         address,
         EtcdMember::GROUP,
     )
@@ -101,8 +102,8 @@ impl Node {
     /// Creates the node's replica of the group.
     pub async fn enter(&self, entry: Entry) -> Result<(), Status> {
         let (host, group) = (&self.parts.host, EtcdMember::GROUP);
-        // With `--force-new-cluster`, a node refuses all peers at first, to keep its former peers out. A new member has no former
-        // peers, so the isolation ends here.
+        // With `--force-new-cluster`, the transport starts isolated, to keep the node's former peers out. A node without the group
+        // has no former peers, so it needs no isolation.
         self.parts.transport.end_isolation();
         match entry {
             Entry::Found(members) => {
@@ -136,6 +137,7 @@ impl Node {
         Invitation::of(self.parts.about.node.get()) == Some(Invitation::Voter)
     }
 
+    /// Joins the group. A member that was added as a voter requests that role, although `members` may list it as a learner.
     async fn join(&self, members: Membership) -> Result<(), Status> {
         let mut members = members.members;
         if let Some(own) = members
@@ -157,10 +159,11 @@ impl Node {
         let gate = &self.parts.gate;
         gate.startup_complete().await;
         // A restored database has a placeholder ("blank") key for signing tokens, which must be replaced by a random one.
-        // `barrier` returns the index that a read of the key must wait for. Its argument `true` selects a serializable read.
         let replaced = async {
-            gate.replace_blank_key(gate.barrier(EtcdMember::GROUP, true).await?)
-                .await
+            let is_serializable = true;
+            // `barrier` returns the index that a read of the key must wait for.
+            let barrier = gate.barrier(EtcdMember::GROUP, is_serializable).await?;
+            gate.replace_blank_key(barrier).await
         };
         if let Err(status) = replaced.await {
             tracing::debug!(%status, "the next login checks the key of the tokens");
@@ -194,10 +197,11 @@ impl Node {
 
     /// Waits until this member has been removed from the group.
     pub async fn removed(&self) {
-        // This signal fires every second while the group is out of service on this node. It is unrelated to etcd's alarms.
-        let group_changed = self.parts.gate.alarm(EtcdMember::GROUP);
+        // `alarm` returns a signal that fires every second while the group is out of service on this node, as it is after a removal.
+        // The signal is unrelated to etcd's alarms.
+        let out_of_service = self.parts.gate.alarm(EtcdMember::GROUP);
         loop {
-            let notified = group_changed.notified();
+            let notified = out_of_service.notified();
             if self.was_removed() {
                 return;
             }

@@ -5,12 +5,13 @@
 //! - An existing cluster assigns it.
 //! - An operator tells this node to create ("found") the cluster. That *order* is a file in the data directory.
 //!
-//! The node has no log and no transport yet. Its metrics port serves the health probes, and its Raft port serves one request:
+//! The node has no log and no transport yet. Its metrics port serves the health probes. Its Raft port serves one kind of request,
+//! with which a node that has an order checks that no other node is also about to create a cluster:
 //! ```text
-//! REQUEST ─▶ ◀─ RESPONSE | u32 seat | u8 is_candidate
+//! request    the 8 bytes of REQUEST
+//! response   the 8 bytes of RESPONSE | u32 seat | u8 has_order
 //! ```
-//! `is_candidate` says that the node has an order. It is unrelated to Raft's candidates. The exchange only keeps two nodes from
-//! both creating a cluster. The exchange is not authenticated, because a node never creates a cluster without an order.
+//! The exchange is not authenticated, because no response can make a node create a cluster without an order.
 //!
 //! The node contacts the addresses of `--join` and of `--join-any`. The second set matters if all nodes of `--join` have lost their
 //! disks: the cluster then still exists on other nodes. A name in `--join-any` that does not resolve is skipped.
@@ -54,50 +55,52 @@ const ADVICE: &str = "this seat waits for its id: a new cluster needs `multiraft
 
 /// Waits for the node's id. The Raft port and the metrics port are free again when this returns.
 ///
-/// `own` is this node's transport configuration, with the seat's number in place of a node id.
+/// `transport_config` has the seat's number in place of a node id. A node that creates the cluster keeps that number as its id.
 pub(super) async fn wait_for_id(
     settings: &NodeSettings,
-    own: &multiraft_transport::Config,
+    transport_config: &multiraft_transport::Config,
 ) -> Result<NodeId, NodeError> {
-    let (config, seat) = (&settings.config, own.node.get());
-    let files = SeatFiles(&config.data_dir);
+    let (config, seat) = (&settings.config, transport_config.node.get());
+    let files = SeatFiles {
+        data_dir: &config.data_dir,
+    };
     // An accepted order is still valid after a restart.
     // No other node can have created a cluster meanwhile, because that needs a response from this node.
-    if files.accepted()?.is_some() {
-        return Ok(own.node);
+    if files.accepted_order()?.is_some() {
+        return Ok(transport_config.node);
     }
-    let peers = listen(
+    let raft_listener = listen(
         settings,
         &config.raft_host,
         config.raft_port,
         ("peers", "--raft-port"),
     )
     .await?;
-    let probes = match config.metrics_port {
+    let probe_listener = match config.metrics_port {
         Some(port) => Some(listen(settings, &config.api_host, port, METRICS).await?),
         None => None,
     };
     multiraft_logdb::create_private_dir(&config.data_dir)?;
-    // `explain` writes a file that tells the operator why the cluster has not been created yet.
-    files.explain(settings, NO_RESPONSE)?;
-    let is_candidate = AtomicBool::new(false);
+    // The notice tells the operator's command why the cluster has not been created yet.
+    files.write_notice(settings, NO_RESPONSE)?;
+    let has_order = AtomicBool::new(false);
     tokio::select! {
-        id = ask_for_id(own, settings) => id,
-        accepted = accept_order(files, seat, settings, &is_candidate) => accepted.map(|()| own.node),
-        never = serve(Some(peers), |stream| respond_to_seat(stream, seat, &is_candidate)) => match never {},
-        never = serve(probes, respond_to_probe) => match never {},
+        id = ask_for_id(transport_config, settings) => id,
+        accepted = accept_order(files, seat, settings, &has_order) => accepted.map(|()| transport_config.node),
+        never = serve(Some(raft_listener), |stream| respond_to_seat(stream, seat, &has_order)) => match never {},
+        never = serve(probe_listener, respond_to_probe) => match never {},
     }
 }
 
 /// Asks the cluster for this seat's node id, until the cluster assigns an id or refuses permanently.
 async fn ask_for_id(
-    own: &multiraft_transport::Config,
+    transport_config: &multiraft_transport::Config,
     settings: &NodeSettings,
 ) -> Result<NodeId, NodeError> {
     let mut attempts = 0;
     loop {
         // A timeout yields 0, which is not a valid node id.
-        let response = timeout(ID_TIMEOUT, id_for_seat(own, settings))
+        let response = timeout(ID_TIMEOUT, id_for_seat(transport_config, settings))
             .await
             .unwrap_or(Ok(0));
         match response.and_then(|id| {
@@ -122,37 +125,40 @@ async fn accept_order(
     files: SeatFiles<'_>,
     seat: u32,
     settings: &NodeSettings,
-    is_candidate: &AtomicBool,
+    has_order: &AtomicBool,
 ) -> Result<(), NodeError> {
     loop {
         sleep(RETRY_PAUSE).await;
-        let order = files.order()?;
-        is_candidate.store(order.is_some(), Ordering::Relaxed);
+        let order = files.read_order()?;
+        has_order.store(order.is_some(), Ordering::Relaxed);
         let Some(mut request) = order else {
             continue;
         };
-        let (join_count, join) = (settings.join.len(), contacts(settings).await);
-        // `founding` decides from the responses of all addresses whether this node may create the cluster.
-        match founding(seat, join_count, &join_all(join.iter().map(ask_seat)).await) {
-            // This node creates the cluster. `own_index` is the position of its own address in `join`.
+        // The addresses of `--join` come first, and those of `--join-any` follow.
+        let (join_count, addresses) = (settings.join.len(), contacts(settings).await);
+        let responses = join_all(addresses.iter().map(ask_seat)).await;
+        // `founding` decides whether this node may create the cluster.
+        match founding(seat, join_count, &responses) {
+            // This node creates the cluster. `own_index` is the position of its own address in `addresses`.
             Founding::Found(own_index) => {
-                if files.take_order()? {
-                    request.host.clone_from(&join[own_index].host);
-                    return files.accept(&request);
+                // The file is already gone if the operator's command has withdrawn the order meanwhile.
+                if files.remove_order()? {
+                    request.host.clone_from(&addresses[own_index].host);
+                    return files.store_accepted_order(&request);
                 }
             }
             // Another node with an order and a lower seat number creates the cluster, so this order is dropped.
-            Founding::Yield => drop(files.take_order()?),
+            Founding::Yield => drop(files.remove_order()?),
             // The node at this address may belong to a cluster, or may create one. The next iteration asks again.
-            Founding::Await(other) => files.explain(
+            Founding::Await(other) => files.write_notice(
                 settings,
                 &format!(
                     "no blank seat waits at {}: start all nodes. If that one has data, a cluster may exist",
-                    join[other]
+                    addresses[other]
                 ),
             )?,
             // `--join` lacks this node's address, so the other seats would never find the new cluster.
-            Founding::Unlisted => files.explain(
+            Founding::Unlisted => files.write_notice(
                 settings,
                 "--join does not name this seat: run the command at a seat that it names",
             )?,
@@ -168,6 +174,7 @@ async fn ask_seat(address: &PeerAddress) -> Option<Waiting> {
         read_magic(&mut stream, RESPONSE).await?;
         io::Result::Ok(Waiting {
             seat: stream.read_u32_le().await?,
+            // A candidate for creating the cluster is a seat that has an order.
             is_candidate: stream.read_u8().await? != 0,
         })
     };
@@ -177,12 +184,12 @@ async fn ask_seat(address: &PeerAddress) -> Option<Waiting> {
 async fn respond_to_seat(
     mut stream: TcpStream,
     seat: u32,
-    is_candidate: &AtomicBool,
+    has_order: &AtomicBool,
 ) -> io::Result<()> {
     read_magic(&mut stream, REQUEST).await?;
-    let is_candidate = u8::from(is_candidate.load(Ordering::Relaxed));
+    let has_order = u8::from(has_order.load(Ordering::Relaxed));
     stream
-        .write_all(&[&RESPONSE[..], &seat.to_le_bytes(), &[is_candidate]].concat())
+        .write_all(&[&RESPONSE[..], &seat.to_le_bytes(), &[has_order]].concat())
         .await
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{MAX_MEMBERS, Membership};
+use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::node::member_config::Role;
@@ -29,27 +30,31 @@ impl Operations {
     /// its role only later.
     ///
     /// `address` is that of the node's API. It may also be the Raft address, if the node is a member of another local group.
-    /// If no node at that address accepts the command to join, the address is invited instead ([`Invitation`]).
+    /// If this node cannot connect to a running node there, the address is invited instead ([`Invitation`]).
     pub async fn add(
         &self,
         group: GroupId,
         address: &PeerAddress,
         role: Role,
     ) -> Result<NodeId, Status> {
-        let Some(new) = self.connect_to_node(address, role).await else {
+        let Some(new_member) = self.connect_to_node(address, role).await else {
             return self.invite(group, address, role).await;
         };
-        let node = convert::node_id(new.member.node_id)?;
+        let node = convert::node_id(new_member.member.node_id)?;
         let membership = self.group(group).await?.membership;
         if membership.members.contains_key(&node) {
             return Err(url_exists());
         }
-        let mut joining = tokio::spawn(join(new, group, convert::member_configs(&membership)));
-        // The closure is empty because there is no request to repeat: `request_until` only polls the group's status.
-        let membership_wait =
-            self.request_until(group, || {}, |s| s.membership.members.contains_key(&node));
+        let mut joining = tokio::spawn(join(
+            new_member,
+            group,
+            convert::member_configs(&membership),
+        ));
+        // There is no request to repeat, so `request_until` only polls the group's status.
+        let no_request = || {};
+        let is_listed = |status: &GroupStatus| status.membership.members.contains_key(&node);
         let membership_and_role_wait = async {
-            let listed = membership_wait.await;
+            let listed = self.request_until(group, no_request, is_listed).await;
             tokio::time::sleep(ROLE_TIMEOUT).await;
             listed
         };
@@ -61,9 +66,8 @@ impl Operations {
             }
             listed = membership_and_role_wait => drop(listed?),
         }
-        // This node may be the last to apply the change.
-        self.request_until(group, || {}, |s| s.membership.members.contains_key(&node))
-            .await?;
+        // The join can complete before this node has applied the membership change.
+        self.request_until(group, no_request, is_listed).await?;
         Ok(node)
     }
 
@@ -114,14 +118,14 @@ impl Operations {
             addresses: [(node, address.clone())].into(),
             ..ConfChange::new(Transition::Auto, vec![Change::Learner(node)])
         };
-        // A concurrent call may add the same address first.
-        let is_listed = |membership: &Membership| {
+        // The change is done once any member has the address. A concurrent call may have added that member, under another id.
+        let has_address = |membership: &Membership| {
             membership
                 .members
                 .values()
                 .any(|member| member.address == *address)
         };
-        let members = self.change(group, change, is_listed).await?;
+        let members = self.change(group, change, has_address).await?;
         let is_added = members.iter().any(|member| member.node_id == node.get());
         is_added.then_some(node).ok_or_else(url_exists)
     }
@@ -136,13 +140,13 @@ pub(crate) fn is_unstarted(membership: &Membership, node: NodeId) -> bool {
 
 /// Repeats the join until the node has its role.
 async fn join(
-    new: NewMember,
+    new_member: NewMember,
     group: GroupId,
     members: Vec<multiraft_proto::node::MemberConfig>,
 ) -> Result<(), Error> {
     let mut attempts = 1;
     loop {
-        match new.join(group.0, members.clone()).await {
+        match new_member.join(group.0, members.clone()).await {
             Err(failure) if attempts < MAX_ATTEMPTS && is_catching_up(&failure) => attempts += 1,
             joined => return joined,
         }

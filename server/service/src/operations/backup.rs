@@ -5,7 +5,9 @@
 //! import  parts ─▶ a temporary file ─ its hash is verified ─▶ a snapshot of the new group ─▶ the group
 //! ```
 //! A *transfer* is an export or an import. It holds only a few parts of the file in memory.
-//! [`multiraft_kv::backup`] defines the file's contents.
+//! [`multiraft_kv::backup`] defines the file's contents. Error messages call the file a "copy".
+//!
+//! `back_up` is unrelated to transfers: it triggers the continuous backup, which uploads to an object storage bucket.
 
 mod upload;
 
@@ -50,7 +52,7 @@ const MIN_RATE: u64 = 128 << 10;
 type PartSender = mpsc::Sender<Result<SnapshotResponse, Status>>;
 
 /// The two permits that a transfer holds: one counts towards the node's limit on transfers, and one towards its group's limit.
-type BackupPermit = (OwnedSemaphorePermit, OwnedSemaphorePermit);
+type TransferPermits = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// Whether a transfer that has moved `bytes` in the time `elapsed` is too slow.
 fn is_too_slow(elapsed: Duration, bytes: u64) -> bool {
@@ -62,7 +64,7 @@ pub(crate) struct Export {
     pub parts: ReceiverStream<Result<SnapshotResponse, Status>>,
     /// Whether a quorum has confirmed that the backup has all acknowledged writes.
     pub is_confirmed: bool,
-    /// Whether the replica has the alarm CORRUPT.
+    /// Whether the replica has the CORRUPT alarm.
     pub is_corrupt: bool,
 }
 
@@ -83,12 +85,11 @@ impl Operations {
     /// Exports a group. With `may_be_stale`, the export also works without a quorum, but may then lack acknowledged writes.
     pub async fn export(&self, group: GroupId, may_be_stale: bool) -> Result<Export, Status> {
         let status = self.group(group).await?;
-        // A `Withdrawal` is the reason why a replica has stopped but kept its state. Such a replica may hold the last copy of some
-        // writes, so it can still be exported.
-        let reason = status.failure.as_ref().and_then(Withdrawal::of);
-        // `Uncounted` is the exception: that replica's data directory was wiped or replaced.
-        let has_stopped = reason.is_some_and(|it| it != Withdrawal::Uncounted);
-        let (index, is_confirmed) = if may_be_stale && has_stopped {
+        // A withdrawn replica has stopped, but has kept its state. It may hold the last copy of some writes, so it can still be
+        // exported. The exception is `Uncounted`, which means that the replica's data directory was wiped or replaced.
+        let withdrawal = status.failure.as_ref().and_then(Withdrawal::of);
+        let is_withdrawn_with_data = withdrawal.is_some_and(|it| it != Withdrawal::Uncounted);
+        let (index, is_confirmed) = if may_be_stale && is_withdrawn_with_data {
             (status.commit, false)
         } else if may_be_stale {
             // `export_barrier` gets a read index if the group has a leader, and otherwise falls back to the locally applied index.
@@ -106,33 +107,35 @@ impl Operations {
         })
     }
 
-    /// Streams a group as a snapshot file. The state must have applied at least entry `needed`.
+    /// Streams a group as a snapshot file. The exported state includes at least the log entries up to `min_applied`.
     pub fn stream_snapshot(
         &self,
         group: GroupId,
-        needed: Index,
+        min_applied: Index,
     ) -> Result<ReceiverStream<Result<SnapshotResponse, Status>>, Status> {
-        let permit = self.acquire_permits(group)?;
+        let permits = self.acquire_transfer_permits(group)?;
         let host = self.node.host.clone();
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
         tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            // Corrupt data is also reported to the engine.
-            let unreadable = |is_damage: bool, text: String| {
+            let _permits = permits;
+            // The closure converts an error for the client. If the data is damaged, it also reports that to the engine.
+            let report_failure = |is_damage: bool, text: String| {
                 if is_damage {
                     host.report_damage(group, text.clone());
                 }
                 Status::unavailable(text)
             };
             let is_client_connected = || !sender.is_closed();
-            let backup = host.machine().backup(group, needed, &is_client_connected);
+            let backup = host
+                .machine()
+                .backup(group, min_applied, &is_client_connected);
             let exported = backup
-                .map_err(|error| unreadable(error.is_damage(), error.to_string()))
+                .map_err(|error| report_failure(error.is_damage(), error.to_string()))
                 .and_then(|backup| {
                     let mut out = ExportWriter::new(&sender, &backup);
                     let written = backup.write_to(&mut out).and_then(|()| out.end());
                     written.map_err(|error| {
-                        unreadable(error.kind() == ErrorKind::InvalidData, error.to_string())
+                        report_failure(error.kind() == ErrorKind::InvalidData, error.to_string())
                     })
                 });
             if let Err(status) = exported {
@@ -144,7 +147,7 @@ impl Operations {
     }
 
     /// Takes the two permits of a transfer. Fails if the group or the node has reached its limit on concurrent transfers.
-    fn acquire_permits(&self, group: GroupId) -> Result<BackupPermit, Status> {
+    fn acquire_transfer_permits(&self, group: GroupId) -> Result<TransferPermits, Status> {
         let limit_error = |count, whose| {
             Status::resource_exhausted(format!(
                 "{count} copies {whose} are on their way from or to this node: try again when one is done"
@@ -154,9 +157,9 @@ impl Operations {
         let group_permit = limit.group.try_take(group);
         let group_permit =
             group_permit.ok_or_else(|| limit_error(MAX_BACKUPS_PER_GROUP, "of the group"))?;
-        let permit = limit.node.try_take(());
-        let permit = permit.ok_or_else(|| limit_error(MAX_BACKUPS, "of groups"))?;
-        Ok((permit, group_permit))
+        let node_permit = limit.node.try_take(());
+        let node_permit = node_permit.ok_or_else(|| limit_error(MAX_BACKUPS, "of groups"))?;
+        Ok((node_permit, group_permit))
     }
 
     /// Takes the permit that keeps two imports of one group from running concurrently.
@@ -171,12 +174,12 @@ impl Operations {
     /// Starts a group from an uploaded snapshot file.
     pub async fn import_snapshot(
         &self,
-        mut parts: Streaming<ImportRequest>,
+        mut requests: Streaming<ImportRequest>,
     ) -> Result<ImportResponse, Status> {
-        let first = next_request(&mut parts).await?.unwrap_or_default();
+        let first = next_request(&mut requests).await?.unwrap_or_default();
         // The group to start is in the first request, or in the second if the first has only options.
         let part = match (first.part, &first.options) {
-            (None, Some(_)) => next_request(&mut parts)
+            (None, Some(_)) => next_request(&mut requests)
                 .await?
                 .and_then(|second| second.part),
             (part, _) => part,
@@ -188,7 +191,7 @@ impl Operations {
             ));
         };
         let (group, membership) = convert::group(Some(config))?;
-        let feed = async move |sender| forward_parts(&mut parts, sender).await;
+        let feed = async move |sender| forward_parts(&mut requests, sender).await;
         self.import_from(group, membership, options, feed).await
     }
 
@@ -201,11 +204,12 @@ impl Operations {
     ) -> Result<(), Status> {
         let unreadable = |error| Status::invalid_argument(format!("{}: {error}", path.display()));
         let mut file = tokio::fs::File::open(path).await.map_err(unreadable)?;
-        let feed = async |to: mpsc::Sender<_>| loop {
+        let feed = async |sender: mpsc::Sender<_>| loop {
             let mut part = Vec::with_capacity(PART_BYTES);
             match file.read_buf(&mut part).await {
                 Ok(bytes) => {
-                    if to.send((bytes > 0).then_some(part)).await.is_err() || bytes == 0 {
+                    // A read of 0 bytes is the end of the file, which is sent as `None`.
+                    if sender.send((bytes > 0).then_some(part)).await.is_err() || bytes == 0 {
                         return;
                     }
                 }
@@ -226,15 +230,14 @@ impl Operations {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
-        // `may_be_full` lets the data exceed the quota. This is allowed if the import replaces an existing group.
-        let may_be_full = self.agent.awaits_import(group);
-        if !may_be_full {
+        let replaces_group = self.agent.awaits_import(group);
+        if !replaces_group {
             // The cluster's records must allow a new group with this id.
             self.agent.check_new(group)?;
         }
         tracing::info!(target: "audit", call = "Import", group = group.0);
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        let (done, response) = oneshot::channel();
+        let (response_sender, response) = oneshot::channel();
         let name = Some(options.name).filter(|name| !name.is_empty());
         let backend = self.node.gate.backend();
         let upload = Upload {
@@ -244,15 +247,15 @@ impl Operations {
             dir: PathBuf::from(&self.node.about.data_dir),
             quota: (backend.records().policy(group).quota_bytes)
                 .unwrap_or_else(|| backend.quota_of(group, name)),
-            may_be_full,
+            may_exceed_quota: replaces_group,
             // The import can raise the group's revision, as etcd's `--bump-revision` does.
             bump: Bump {
                 amount: options.bump_revision,
                 least: options.least_revision,
             },
-            done: Some(done),
-            _held: (
-                self.acquire_permits(group)?,
+            response_sender: Some(response_sender),
+            _permits: (
+                self.acquire_transfer_permits(group)?,
                 self.acquire_import_permit(group)?,
             ),
         };
@@ -300,7 +303,7 @@ impl Operations {
 
 /// A writer that sends an export to its client in parts. It blocks its thread.
 struct ExportWriter<'a> {
-    to: &'a PartSender,
+    sender: &'a PartSender,
     part: Vec<u8>,
     /// The number of bytes that were not sent yet.
     remaining: u64,
@@ -312,9 +315,9 @@ struct ExportWriter<'a> {
 }
 
 impl<'a> ExportWriter<'a> {
-    fn new(to: &'a PartSender, backup: &backup::Backup) -> Self {
+    fn new(sender: &'a PartSender, backup: &backup::Backup) -> Self {
         Self {
-            to,
+            sender,
             part: Vec::with_capacity(PART_BYTES),
             remaining: backup.bytes(),
             sent: 0,
@@ -346,7 +349,7 @@ impl<'a> ExportWriter<'a> {
             blob: blob.into(),
             version: ETCD_VERSION.to_owned(),
         };
-        let sent = Handle::current().block_on(self.to.send_timeout(Ok(part), STALL_TIMEOUT));
+        let sent = Handle::current().block_on(self.sender.send_timeout(Ok(part), STALL_TIMEOUT));
         sent.map_err(|_| io::Error::other("nobody takes the copy any more"))
     }
 
@@ -376,20 +379,24 @@ impl Write for ExportWriter<'_> {
 }
 
 async fn next_request(
-    parts: &mut Streaming<ImportRequest>,
+    requests: &mut Streaming<ImportRequest>,
 ) -> Result<Option<ImportRequest>, Status> {
-    let next = tokio::time::timeout(STALL_TIMEOUT, parts.next()).await;
+    let next = tokio::time::timeout(STALL_TIMEOUT, requests.next()).await;
     let next = next.map_err(|_| {
         Status::deadline_exceeded(format!("no part of the import came for {STALL_TIMEOUT:?}"))
     })?;
     next.transpose()
 }
 
-/// Forwards the uploaded parts to `to`, followed by `None` if the upload is complete.
-async fn forward_parts(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Option<Vec<u8>>>) {
+/// Forwards the uploaded parts to `sender`, followed by `None` if the upload is complete. A failure ends the function without that
+/// `None`, which makes the import fail.
+async fn forward_parts(
+    requests: &mut Streaming<ImportRequest>,
+    sender: mpsc::Sender<Option<Vec<u8>>>,
+) {
     let (started_at, mut bytes) = (Instant::now(), 0);
     loop {
-        let request = next_request(parts).await;
+        let request = next_request(requests).await;
         let data = match request.map(|request| request?.part) {
             Ok(Some(Part::Data(data))) => Some(data),
             Ok(None) => None,
@@ -405,7 +412,7 @@ async fn forward_parts(parts: &mut Streaming<ImportRequest>, to: mpsc::Sender<Op
             return;
         }
         let is_last = data.is_none();
-        if to.send(data).await.is_err() || is_last {
+        if sender.send(data).await.is_err() || is_last {
             return;
         }
     }

@@ -29,10 +29,10 @@ type Groups = Vec<(GroupId, Membership)>;
 /// The groups for which a call has failed, each with its error.
 pub(crate) type Refusals = Vec<(GroupId, Status)>;
 
-/// The behaviour of a bootstrap after the host has started its groups.
+/// Whether a bootstrap performs steps 3 and 4 itself.
 #[derive(Clone, Copy)]
 pub(crate) enum BootstrapMode {
-    /// The bootstrap registers a new group in the directory, and corrects the addresses of an existing one within this time.
+    /// The bootstrap corrects the addresses of an existing group, with this timeout, and registers a new group in the directory.
     Confirmed(Duration),
     /// The bootstrap returns at once.
     /// The steward registers the groups later, so an id that other nodes took first is not reported.
@@ -65,21 +65,22 @@ impl Lifecycle {
 
     /// Starts groups with their initial members. Returns the groups that have failed.
     pub async fn bootstrap(&self, mut groups: Groups, mode: BootstrapMode) -> Refusals {
-        let check =
+        let check_id =
             |(group, _): &(GroupId, _)| Some((*group, self.agent()?.check_new(*group).err()?));
-        let rejected_ids: Refusals = groups.iter().filter_map(check).collect();
-        groups.retain(|(group, _)| rejected_ids.iter().all(|(other, _)| other != group));
+        let id_refusals: Refusals = groups.iter().filter_map(check_id).collect();
+        groups.retain(|(group, _)| id_refusals.iter().all(|(other, _)| other != group));
         // Only a group that had no local replica before this call is registered in the directory below.
         let is_new = |(group, _): &(GroupId, _)| !self.events.has_replica(*group);
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
-        let failed = self.host.bootstrap_all(groups.clone()).await;
-        let mut refused = Vec::new();
+        let host_errors = self.host.bootstrap_all(groups.clone()).await;
+        let mut start_refusals = Vec::new();
         if let (BootstrapMode::Confirmed(timeout), Some(operations)) = (mode, &self.operations) {
             for ((group, membership), is_new) in groups.into_iter().zip(are_new) {
                 let mut result = Ok(());
-                match failed.iter().find(|(other, _)| *other == group) {
+                match host_errors.iter().find(|(other, _)| *other == group) {
                     // The group has started. Warn if it lists this node's API address instead of its Raft address.
                     None => operations.warn_of_api_address(group, &membership),
+                    // The group already exists here, so only its members' addresses may change.
                     Some((_, BootstrapError::Exists(_))) => {
                         result = operations.readdress(group, &membership, timeout).await;
                     }
@@ -89,13 +90,15 @@ impl Lifecycle {
                     let registered = operations.agent.register_new(group, &membership).await;
                     result = registered.inspect_err(|_| self.host.discard(group));
                 }
-                refused.extend(result.err().map(|status| (group, status)));
+                start_refusals.extend(result.err().map(|status| (group, status)));
             }
         } else {
-            self.agent().into_iter().for_each(Agent::wake_steward);
-            refused = refusals(&failed, convert::bootstrap_status);
+            if let Some(agent) = self.agent() {
+                agent.wake_steward();
+            }
+            start_refusals = to_refusals(&host_errors, convert::bootstrap_status);
         }
-        refused.into_iter().chain(rejected_ids).collect()
+        start_refusals.into_iter().chain(id_refusals).collect()
     }
 
     /// Joins a group, and waits until this node has its role.
@@ -124,8 +127,8 @@ impl Lifecycle {
                 agent.pin_to_join(*group, membership).await?;
             }
         }
-        let failed = self.host.join_all(groups, timeout).await;
-        Ok(refusals(&failed, convert::join_status))
+        let host_errors = self.host.join_all(groups, timeout).await;
+        Ok(to_refusals(&host_errors, convert::join_status))
     }
 
     /// Returns the error for a join that has timed out.
@@ -145,19 +148,21 @@ impl Lifecycle {
 
     /// Removes this node from a group. The last member also deletes the group's record in the directory.
     pub async fn leave(&self, group: GroupId, timeout: Duration) -> Result<(), Status> {
-        let members = (self.events.membership(group)).map(|membership| membership.members.len());
+        let member_count =
+            (self.events.membership(group)).map(|membership| membership.members.len());
         let mut is_last = false;
         // A replica whose log conflicts with those of its peers leaves without a membership change. The directory is then not
         // contacted, because this node may be unable to reach it.
-        let changes_membership = members.is_some() && !self.events.is_in_conflict(group);
+        let changes_membership = member_count.is_some() && !self.events.is_in_conflict(group);
         if let Some(agent) = self.agent().filter(|_| changes_membership) {
             // Pinning stops the directory from choosing the group's members.
             agent.pin(group).await?;
-            is_last = members == Some(1) && agent.is_last_member(group).await;
+            is_last = member_count == Some(1) && agent.is_last_member(group).await;
         }
         let leaving = tokio::time::timeout(timeout, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
-            // The replica may hold the last copy of a write, so it is kept until its data has been exported to a file.
+            // The timeout has one of two causes. The engine may keep the replica until its data has been exported to a file, because
+            // it may hold the last copy of a write. Otherwise no quorum has responded.
             if self.host.supervision().pending_exports().contains(&group) {
                 let (cause, remedy) = (Withdrawal::Kept.cause(), Withdrawal::Kept.remedy());
                 return Status::unavailable(format!("{cause}. {remedy}"));
@@ -175,7 +180,9 @@ impl Lifecycle {
     }
 }
 
-fn refusals<E>(failed: &[(GroupId, E)], status: fn(&E) -> Status) -> Refusals {
-    let refusals = failed.iter().map(|(group, error)| (*group, status(error)));
+fn to_refusals<E>(host_errors: &[(GroupId, E)], status: fn(&E) -> Status) -> Refusals {
+    let refusals = host_errors
+        .iter()
+        .map(|(group, error)| (*group, status(error)));
     refusals.collect()
 }

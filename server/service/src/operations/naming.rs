@@ -22,21 +22,24 @@ impl Operations {
         let backend = self.node.gate.backend();
         // An enrolled node belongs to a cluster with a directory.
         if self.agent.is_enrolled() {
-            let recorded = (backend.catalog().group(group.0)).map(|record| record.name.clone());
+            let recorded_name =
+                (backend.catalog().group(group.0)).map(|record| record.name.clone());
             // A record that already has the new name is accepted, so that an interrupted call can be repeated.
-            if recorded.is_some_and(|recorded| recorded != replaces && recorded != name) {
+            if recorded_name.is_some_and(|it| it != replaces && it != name) {
                 return Err(refused(Refusal::Renamed));
             }
-            let request = UpdateGroupRequest {
+            let update = UpdateGroupRequest {
                 name: Some(name.clone()),
                 ..UpdateGroupRequest::default()
             };
-            self.agent.update_local(group, request).await?;
+            // `update_local` changes the directory's record of a group that has a replica on this node.
+            self.agent.update_local(group, update).await?;
         }
-        let mut groups_with_name = self.node.host.machine().groups_named(&name);
-        // An enrolled node skips the local check for a duplicate name, because the directory has already checked the name.
-        groups_with_name.retain(|_| !self.agent.is_enrolled());
-        if let Some(other) = groups_with_name.into_iter().find(|other| *other != group) {
+        // With a directory, the update above has already checked that the name is free.
+        let groups_with_name = self.node.host.machine().groups_named(&name);
+        if !self.agent.is_enrolled()
+            && let Some(other) = groups_with_name.into_iter().find(|other| *other != group)
+        {
             return Err(Status::already_exists(format!(
                 "group {other} is called {name} already: clients would not know which one they mean"
             )));

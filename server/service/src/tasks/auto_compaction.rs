@@ -22,46 +22,61 @@ use crate::groups::gate::Gate;
 /// The number of samples in one retention period.
 const SAMPLES_PER_RETENTION: u32 = 10;
 /// The minimum time between two samples.
-const MIN_PERIOD: Duration = Duration::from_millis(100);
+const MIN_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// The time between two samples if the retention is a number of revisions.
-const PERIOD_FOR_REVISION_COUNT: Duration = Duration::from_secs(300);
+const SAMPLE_INTERVAL_FOR_REVISION_COUNT: Duration = Duration::from_secs(300);
 /// The maximum time between two checks for a changed retention setting.
-const POLICY_PERIOD: Duration = Duration::from_secs(5);
+const POLICY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of groups that are compacted concurrently.
 const MAX_CONCURRENT: usize = 32;
 /// The revision of an empty store. A compaction up to it would discard nothing.
 const FIRST_REVISION: i64 = 1;
 
+/// The revision that a group had at one time.
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    revision: i64,
+}
+
 /// The sampled revisions of one group, beginning with the oldest sample that is still needed.
 #[derive(Debug, Default)]
 struct RevisionSamples {
-    /// The time and the revision of each sample.
-    samples: VecDeque<(Instant, i64)>,
+    samples: VecDeque<Sample>,
     /// The revision up to which this task has compacted the group.
     compacted: i64,
     /// The retention that applied at the last sample, and the time of that sample.
-    last: Option<(Retention, Instant)>,
+    last_sampled: Option<(Retention, Instant)>,
 }
 
 impl RevisionSamples {
     /// Records a sample. Returns the revision up to which the group should be compacted, if that has advanced.
     fn sample(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
-        if revision < self.compacted || self.samples.back().is_some_and(|last| revision < last.1) {
+        if revision < self.compacted
+            || self
+                .samples
+                .back()
+                .is_some_and(|last| revision < last.revision)
+        {
             *self = Self::default(); // the revision has fallen, so a new group has taken over this id
         }
         let first_kept = match retention {
             Retention::Revisions(kept) => revision - kept,
             Retention::Time(kept) => {
-                if self.samples.back().is_none_or(|last| last.1 != revision) {
-                    self.samples.push_back((now, revision));
+                if self
+                    .samples
+                    .back()
+                    .is_none_or(|last| last.revision != revision)
+                {
+                    self.samples.push_back(Sample { at: now, revision });
                 }
                 // The newest sample that is at least one retention period old gives the revision. Older samples are dropped.
-                let is_old = |sample: &(Instant, i64)| now - sample.0 >= kept;
+                let is_old = |sample: &Sample| now - sample.at >= kept;
                 while self.samples.get(1).is_some_and(is_old) {
                     self.samples.pop_front();
                 }
                 let oldest = self.samples.front().filter(|sample| is_old(sample));
-                oldest.map_or(0, |sample| sample.1)
+                oldest.map_or(0, |sample| sample.revision)
             }
         };
         (first_kept > self.compacted.max(FIRST_REVISION)).then_some(first_kept)
@@ -76,11 +91,11 @@ pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
 /// As [`compact`], with the retention in each group's policy (its settings in the cluster's records). `default` applies if a policy
 /// sets none.
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
-    let period = |retention| match retention {
-        Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_PERIOD),
-        Retention::Revisions(_) => PERIOD_FOR_REVISION_COUNT,
+    let sample_interval = |retention| match retention {
+        Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_SAMPLE_INTERVAL),
+        Retention::Revisions(_) => SAMPLE_INTERVAL_FOR_REVISION_COUNT,
     };
-    compaction_loop(gate, default, period).await;
+    compaction_loop(gate, default, sample_interval).await;
 }
 
 /// Returns the retention of a group, or `None` if all history is kept.
@@ -97,17 +112,20 @@ fn retention_of(policy: Policy, default: Option<Retention>) -> Option<Retention>
     }
 }
 
-/// The loop of [`compact_by_policy`]. `period` gives the time between two samples for a retention.
+/// The loop of [`compact_by_policy`]. `sample_interval` gives the time between two samples for a retention.
 async fn compaction_loop<B: Backend>(
     gate: Gate<B>,
     default: Option<Retention>,
-    period: impl Fn(Retention) -> Duration,
+    sample_interval: impl Fn(Retention) -> Duration,
 ) {
     let mut groups: BTreeMap<GroupId, RevisionSamples> = BTreeMap::new();
-    let (backend, mut pause) = (gate.backend(), default.map_or(POLICY_PERIOD, &period));
+    let (backend, mut pause) = (
+        gate.backend(),
+        default.map_or(POLICY_CHECK_INTERVAL, &sample_interval),
+    );
     loop {
-        tokio::time::sleep(pause.min(POLICY_PERIOD)).await;
-        pause = default.map_or(POLICY_PERIOD, &period);
+        tokio::time::sleep(pause.min(POLICY_CHECK_INTERVAL)).await;
+        pause = default.map_or(POLICY_CHECK_INTERVAL, &sample_interval);
         // Without a default, only the cluster's records can set a retention. Only a node that is registered
         // ("enrolled") in a cluster has such records.
         if default.is_none() && !backend.records().is_enrolled() {
@@ -122,17 +140,20 @@ async fn compaction_loop<B: Backend>(
                 groups.remove(&group);
                 continue;
             };
-            pause = pause.min(period(retention));
+            pause = pause.min(sample_interval(retention));
             let group_samples = groups.entry(group).or_default();
             // The group is skipped until its next sample is due, unless its retention has changed.
             if group_samples
-                .last
-                .is_some_and(|(kept, at)| kept == retention && now - at < period(retention))
+                .last_sampled
+                .is_some_and(|(last_retention, at)| {
+                    last_retention == retention && now - at < sample_interval(retention)
+                })
             {
                 continue;
             }
             let first_kept = group_samples.sample(retention, now, revision);
-            group_samples.last = Some((retention, now));
+            group_samples.last_sampled = Some((retention, now));
+            // Each group is sampled, but only a group that this node leads is compacted.
             let first_kept = first_kept.filter(|_| led.contains(&group));
             to_compact.extend(first_kept.map(|first_kept| (group, first_kept)));
         }
@@ -147,15 +168,20 @@ async fn compaction_loop<B: Backend>(
     }
 }
 
-/// Compacts a group up to revision `first`. Returns the group with that revision, or with 0 if the outcome is unknown.
-async fn compact_group<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) -> (GroupId, i64) {
+/// Compacts a group up to revision `first_kept`. Returns the group, and the new value for its `compacted`:
+/// that revision, or 0 after a failure, so that the next sample tries again.
+async fn compact_group<B: Backend>(
+    gate: Gate<B>,
+    group: GroupId,
+    first_kept: i64,
+) -> (GroupId, i64) {
     let request = command::Request::AutoCompact(CompactionRequest {
-        revision: first,
+        revision: first_kept,
         physical: false,
     });
     let compacted = gate.propose::<CompactionResponse>(group, &Credentials::None, request);
     match compacted.await {
-        Ok(_) => tracing::debug!(%group, first, "older revisions are forgotten"),
+        Ok(_) => tracing::debug!(%group, first = first_kept, "older revisions are forgotten"),
         // The group is already compacted up to this revision.
         Err(status) if has_cause(&status, &Refusal::Compacted) => {}
         Err(status) => {
@@ -163,7 +189,7 @@ async fn compact_group<B: Backend>(gate: Gate<B>, group: GroupId, first: i64) ->
             return (group, 0);
         }
     }
-    (group, first)
+    (group, first_kept)
 }
 
 #[cfg(test)]

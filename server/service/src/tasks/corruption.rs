@@ -1,8 +1,10 @@
 //! Detects replicas whose data has diverged, by comparing the digests (checksums of the whole state) of each group's members.
 //!
-//! A *comparison* runs through the group's log: one member proposes a `Check` entry, and the members report their digests in
-//! further `Check` entries. [`compare`] evaluates them. A member whose digest differs from the majority's raises the CORRUPT alarm.
-//! That member then refuses clients until an operator makes it join the group again.
+//! A *comparison* runs through the group's log, in `Check` entries ("checks"):
+//! 1. One member proposes the check that begins the comparison. Each member takes its own digest when it applies that entry.
+//! 2. The members report their digests in further checks, if [`compare`] decides that a report is needed.
+//! 3. A member whose digest differs from the majority's raises the CORRUPT alarm. That member then refuses clients until an operator
+//!    makes it join the group again.
 //!
 //! The leader begins one comparison per period if the group has changed. Any member also begins one after it has loaded the group
 //! from disk. An idle group gets no further entries, so it stays quiesced (sends no heartbeats).
@@ -42,8 +44,8 @@ const ABSENCE_TIMEOUT: Duration = Duration::from_secs(30);
 pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
     let mut checks = gate.backend().machine().checks();
     let member = gate.backend().header_info().member_id;
-    let mut phases = tokio::time::interval((period / PHASES).max(MIN_PHASE));
-    phases.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut phase_timer = tokio::time::interval((period / PHASES).max(MIN_PHASE));
+    phase_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut phase = 0;
     let mut checker = Checker {
         missed: gate.backend().machine().take_missed_checks(),
@@ -58,7 +60,7 @@ pub async fn watch<B: Backend>(gate: Gate<B>, period: Duration) {
                 Err(RecvError::Lagged(_)) => {} // a later comparison replaces the missed ones
                 Err(RecvError::Closed) => return,
             },
-            _ = phases.tick(), if !period.is_zero() => {
+            _ = phase_timer.tick(), if !period.is_zero() => {
                 phase = (phase + 1) % PHASES;
                 checker.begin_due_comparisons(phase).await;
             }
@@ -79,18 +81,18 @@ struct Checker<B> {
 }
 
 impl<B: Backend> Checker<B> {
-    /// Handles an applied check, in which a member (possibly this one) reports its digest.
+    /// Handles an applied check, which begins a comparison or reports the digest of a member (possibly this one).
     async fn on_check(&mut self, applied: AppliedCheck) {
         let group = applied.group;
         // `begun_by` is 0 in the entry that begins a comparison.
         if applied.check.begun_by == 0 {
             self.missed.remove(&group);
         }
-        // `note` records the entry. A comparison that an earlier release has begun covers a range of revisions instead of digests.
-        // `note` returns that range if this member still has to hash it, and `found` records the hash.
-        if let Some(part) = self.comparisons.note(&applied) {
+        // `note` records the check. It returns a range of revisions only in a comparison that an earlier release has begun. Such a
+        // comparison uses hashes of that range instead of digests, so this member computes its hash, and records it with `found`.
+        if let Some(revisions) = self.comparisons.note(&applied) {
             // `ask` runs the query on a thread that may block.
-            let hashed = self.gate.ask(group, move |m| m.hash_of(group, part));
+            let hashed = self.gate.ask(group, move |m| m.hash_of(group, revisions));
             match hashed.await {
                 Ok(Some(hash)) => self.comparisons.found(group, hash),
                 Ok(None) => return, // the range was compacted meanwhile
@@ -100,11 +102,11 @@ impl<B: Backend> Checker<B> {
                 }
             }
         }
-        let Some(alarmed) = self.alarmed(group).await else {
+        let Some(alarmed) = self.alarmed_members(group).await else {
             return;
         };
         let voters = self.gate.backend().voters(group);
-        let own = self.gate.backend().header_info().member_id;
+        let own_id = self.gate.backend().header_info().member_id;
         match self.comparisons.decide(group, &voters, &alarmed) {
             Decision::Nothing => {}
             // This member reports its own digest.
@@ -116,7 +118,7 @@ impl<B: Backend> Checker<B> {
                     "the members of the group have different data, and no majority agrees: it is refused until one of \
                      them is removed, and joins again"
                 );
-                self.propose_alarm(own, group, AlarmAction::Activate);
+                self.propose_alarm(own_id, group, AlarmAction::Activate);
             }
             // A majority of the voters has another digest.
             Decision::Yield => {
@@ -125,12 +127,12 @@ impl<B: Backend> Checker<B> {
                     "this member's data is not that of the majority: it is refused here until this node has left the \
                      group and joined again"
                 );
-                self.propose_alarm(own, group, AlarmAction::Activate);
+                self.propose_alarm(own_id, group, AlarmAction::Activate);
             }
             // This member has the alarm, but its digest now matches the majority's.
             Decision::End => {
                 tracing::info!(%group, "this member's data is that of the majority again");
-                self.propose_alarm(own, group, AlarmAction::Deactivate);
+                self.propose_alarm(own_id, group, AlarmAction::Deactivate);
             }
         }
     }
@@ -147,6 +149,7 @@ impl<B: Backend> Checker<B> {
         let due_groups = machine.uncompared().into_iter();
         let due_groups = due_groups.chain(self.comparisons.differing());
         let due_groups = due_groups.chain(self.missed.iter().copied());
+        // A corrupt replica is visited in every phase, but only for the transfer of its leadership.
         let due_groups =
             due_groups.filter(|group| is_in_phase(group) || machine.is_corrupt(*group));
         let due_groups: BTreeSet<GroupId> = due_groups.collect();
@@ -156,33 +159,33 @@ impl<B: Backend> Checker<B> {
         let led: BTreeSet<GroupId> = backend.led().into_iter().collect();
         for group in due_groups {
             let leads = led.contains(&group);
-            // A follower begins a comparison only if it has missed one, or if its replica is unverified (not compared since this node
-            // loaded it). The leader knows neither fact.
+            // A follower begins a comparison only for a reason that the leader cannot know: the follower has missed a comparison, or
+            // its replica is unverified (not compared since this node loaded it).
             if !leads && !machine.is_unverified(group) && !self.missed.contains(&group) {
                 continue;
             }
-            let alarmed = self.alarmed(group).await.unwrap_or_default();
+            let alarmed = self.alarmed_members(group).await.unwrap_or_default();
             if leads && machine.is_corrupt(group) {
                 // `hand_over` transfers the leadership to a member that does not have the alarm.
                 backend.hand_over(group, &alarmed);
             }
             if is_in_phase(&group) {
-                self.begin(group, &alarmed, leads);
+                self.begin_comparison(group, &alarmed, leads);
             }
         }
     }
 
     /// Proposes a comparison. A leader first ends the alarms of members that have left the group.
-    fn begin(&mut self, group: GroupId, alarmed: &BTreeSet<u64>, leads: bool) {
+    fn begin_comparison(&mut self, group: GroupId, alarmed: &BTreeSet<u64>, leads: bool) {
         let backend = Arc::clone(self.gate.backend());
         let has_left_group = |member: &&u64| leads && !backend.is_member(group, **member);
         for &former_member in alarmed.iter().filter(has_left_group) {
             self.propose_alarm(former_member, group, AlarmAction::Deactivate);
         }
-        // The attendance counts the voters and the connected members. A member without connected peers begins a comparison only if
-        // that could end an alarm.
+        // The attendance counts the voters and the connected members, including this one. A member without connected peers begins a
+        // comparison only if that could end an alarm.
         let attendance = backend.attendance(group);
-        let attendance = attendance.filter(|all| all.connected > 1 || !alarmed.is_empty());
+        let attendance = attendance.filter(|counts| counts.connected > 1 || !alarmed.is_empty());
         if let Some(attendance) = attendance {
             let check = self.comparisons.begin_digests(attendance);
             self.propose(group, Request::Check(check));
@@ -190,7 +193,7 @@ impl<B: Backend> Checker<B> {
     }
 
     /// Returns the members with the CORRUPT alarm, or `None` if the local replica cannot be read.
-    async fn alarmed(&self, group: GroupId) -> Option<BTreeSet<u64>> {
+    async fn alarmed_members(&self, group: GroupId) -> Option<BTreeSet<u64>> {
         if !self.gate.backend().machine().has_alarm(group) {
             return Some(BTreeSet::new());
         }

@@ -1,11 +1,12 @@
 //! A background task that bounds the size of the write-ahead log that all groups of a node share.
 //!
 //! The engine compacts each group's log at a per-group threshold, so the total would grow with the number of groups. This task
-//! shortens the largest logs while their sum exceeds the node's limit. Entries that only lagging peers need do not count, because
-//! the engine has a separate budget for them.
+//! therefore compacts further, in two degrees:
+//! - It *shortens* the largest logs to their newest quarter, while the sum of all logs exceeds the node's limit.
+//! - It *empties* a log (compacts all applied entries) on a nearly full disk, and after the group's state has shrunk.
 //!
-//! The task also empties a group's log (compacts all applied entries) on a nearly full disk, and after the group has shrunk.
-//! `docs/internals/store.md#the-size-of-the-log` has the conditions.
+//! Entries that only lagging peers need do not count, because the engine has a separate budget for them.
+//! `docs/internals/store.md#the-size-of-the-log` has the exact conditions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The node's limit is this multiple of the per-group byte threshold, plus [`BYTES_PER_GROUP`] for each group.
 const THRESHOLDS_PER_NODE: u64 = 4;
 const BYTES_PER_GROUP: u64 = 256 << 10;
-/// The default per-group threshold. It is scaled down on a small volume.
+/// The default per-group threshold, in bytes of log. It is scaled down on a small volume.
 const DEFAULT_THRESHOLD_BYTES: u64 = 64 << 20;
 /// On a nearly full disk, each log of at least this size is emptied.
 const MIN_EMPTIED_LOG_BYTES: u64 = 1 << 20;
@@ -52,35 +53,35 @@ struct Planner {
 }
 
 impl Planner {
-    /// Returns the groups to shorten, each with the number of entries to keep.
+    /// Returns the groups whose logs are to be shortened or emptied, each with the number of entries to keep.
     /// `free_bytes` is the disk space that clients' puts may still use.
-    fn plan(&mut self, mut sizes: Vec<ReplicaSize>, free_bytes: u64) -> Vec<(GroupId, u64)> {
+    fn plan(&mut self, sizes: Vec<ReplicaSize>, free_bytes: u64) -> Vec<(GroupId, u64)> {
         let is_disk_full = free_bytes == 0;
         // Entries take up to twice their size on disk, so the logs get at most half of the free space.
         let limit = (self.threshold_bytes.saturating_mul(THRESHOLDS_PER_NODE))
             .min(free_bytes / 2)
             .saturating_add(BYTES_PER_GROUP * sizes.len() as u64);
-        let (mut plan, peaks) = (Vec::new(), std::mem::take(&mut self.peaks));
-        // This pass plans the logs to empty. It keeps in `sizes` the other logs that are worth shortening.
-        sizes.retain(|size| {
-            let peak = peaks
-                .get(&size.group)
-                .map_or(0, |peak| *peak)
-                .max(size.state_bytes);
-            let has_shrunk = size.state_bytes + size.state_bytes.max(MIN_SHRINKAGE_BYTES) <= peak;
-            // An only voter shortens its log only if the log is large enough to justify a snapshot of the whole state.
-            let is_worth_shortening =
-                !size.is_only_data_voter || is_worth_saving(size.log_bytes, size.state_bytes);
-            let is_emptied =
-                has_shrunk || (is_disk_full && size.log_bytes >= MIN_EMPTIED_LOG_BYTES);
-            self.peaks
-                .insert(size.group, if is_emptied { 0 } else { peak });
-            plan.extend(is_emptied.then_some((size.group, 0)));
-            is_worth_shortening && !is_emptied
-        });
-        let mut total: u64 = sizes.iter().map(|size| size.log_bytes).sum();
-        sizes.sort_unstable_by_key(|size| std::cmp::Reverse(size.log_bytes));
+        let previous_peaks = std::mem::take(&mut self.peaks);
+        let (mut plan, mut may_shorten) = (Vec::new(), Vec::new());
         for size in sizes {
+            let previous_peak = previous_peaks.get(&size.group).copied().unwrap_or(0);
+            let peak = previous_peak.max(size.state_bytes);
+            let lost_bytes = peak - size.state_bytes;
+            let has_shrunk = lost_bytes >= size.state_bytes.max(MIN_SHRINKAGE_BYTES);
+            if has_shrunk || (is_disk_full && size.log_bytes >= MIN_EMPTIED_LOG_BYTES) {
+                self.peaks.insert(size.group, 0);
+                plan.push((size.group, 0));
+                continue;
+            }
+            self.peaks.insert(size.group, peak);
+            // A sole voter shortens its log only if the log is large enough to justify a snapshot of the whole state.
+            if !size.is_only_data_voter || is_worth_saving(size.log_bytes, size.state_bytes) {
+                may_shorten.push(size);
+            }
+        }
+        let mut total: u64 = may_shorten.iter().map(|size| size.log_bytes).sum();
+        may_shorten.sort_unstable_by_key(|size| std::cmp::Reverse(size.log_bytes));
+        for size in may_shorten {
             if total <= limit {
                 break;
             }
@@ -129,8 +130,9 @@ pub(crate) async fn bound(
         };
         let sizes = log.sizes().into_iter().map(size).collect();
         // Puts need free space for both the log and the store, so the smaller of the two amounts counts.
-        let free_bytes = log.account().room(Priority::Puts);
-        for (group, kept) in planner.plan(sizes, free_bytes.min(host.machine().room_to_grow())) {
+        let free_for_log = log.account().room(Priority::Puts);
+        let free_bytes = free_for_log.min(host.machine().room_to_grow());
+        for (group, kept) in planner.plan(sizes, free_bytes) {
             host.shorten_log(group, kept);
         }
     }

@@ -15,12 +15,12 @@ use crate::telemetry::process;
 
 /// The utilisation above which queues grow quickly.
 const SATURATED: f64 = 0.8;
-/// The machine's load is considered only if this node uses at least this share of its processors. Below that share, other
+/// The load of the machine and of the cgroups counts only if this process has at least this CPU utilisation. Below it, other
 /// programs cause the load, and throttling this node would not help.
-const MIN_OWN_SHARE: f64 = 0.1;
-/// The disk counts as fully used when the Raft log spends this share of the time on large writes. The share is below 1, because the
-/// key-value store writes the same bytes again.
-const FULL_LOG_SHARE: f64 = 0.5;
+const MIN_OWN_UTILISATION: f64 = 0.1;
+/// The disk counts as fully used when the Raft log spends this fraction of the time on large writes. The fraction is below 1, because
+/// the key-value store writes the same bytes again.
+const LOG_TIME_AT_FULL_LOAD: f64 = 0.5;
 /// The maximum age of the previous sample. An older one says nothing about the current load.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
 
@@ -29,9 +29,9 @@ struct Sample {
     at: Instant,
     /// The CPU time of this process.
     process_time: Duration,
-    /// The busy and the total time of each resource that other programs may share: the machine's processors,
-    /// and each cgroup's quota.
-    shared_times: Vec<(u64, u64)>,
+    /// The busy time and the total time of each resource that other programs use too: the machine's processors (in ticks), and each
+    /// cgroup's CPU quota (in periods).
+    system_times: Vec<(u64, u64)>,
     /// The busy time of each shard.
     shard_times: Vec<Duration>,
     /// The time that the log has spent writing large batches.
@@ -42,14 +42,13 @@ impl Sample {
     /// Returns the highest utilisation of any resource since an earlier sample.
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
     fn utilisation(&self, previous: &Self, cores: f64) -> f64 {
-        let share = |now: Duration, earlier| {
+        let busy_fraction = |now: Duration, earlier| {
             now.saturating_sub(earlier)
                 .div_duration_f64(self.at - previous.at)
         };
         let ratio = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
-        let shards = self.shard_times.iter().zip(&previous.shard_times);
-        let own_share = share(self.process_time, previous.process_time) / cores;
-        let busiest_shared = std::iter::zip(&self.shared_times, &previous.shared_times)
+        let process = busy_fraction(self.process_time, previous.process_time) / cores;
+        let busiest_system = std::iter::zip(&self.system_times, &previous.system_times)
             .map(|((busy, total), (was_busy, was_total))| {
                 ratio(
                     busy.saturating_sub(*was_busy),
@@ -57,18 +56,16 @@ impl Sample {
                 )
             })
             .fold(0.0, f64::max);
-        [
-            own_share,
-            if own_share >= MIN_OWN_SHARE {
-                busiest_shared
-            } else {
-                0.0
-            },
-            share(self.large_batch_time, previous.large_batch_time) / FULL_LOG_SHARE,
-        ]
-        .into_iter()
-        .chain(shards.map(|(now, earlier)| share(*now, *earlier)))
-        .fold(0.0, f64::max)
+        let system = if process >= MIN_OWN_UTILISATION {
+            busiest_system
+        } else {
+            0.0
+        };
+        let disk =
+            busy_fraction(self.large_batch_time, previous.large_batch_time) / LOG_TIME_AT_FULL_LOAD;
+        let shards = std::iter::zip(&self.shard_times, &previous.shard_times)
+            .map(|(now, earlier)| busy_fraction(*now, *earlier));
+        shards.chain([process, system, disk]).fold(0.0, f64::max)
     }
 }
 
@@ -78,23 +75,23 @@ pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> 
     let quota = CpuLimit::read();
     #[expect(clippy::cast_precision_loss, reason = "a small number")]
     let cores = quota.cores.min(cores as f64);
-    let (large_batches, mut last) = (log.large_batch_micros(), None);
+    let (large_batch_micros, mut last_sample) = (log.large_batch_micros(), None);
     move || {
         let machine = process::machine_ticks().unwrap_or_default();
         let now = Sample {
             at: Instant::now(),
             process_time: process::cpu_time(),
             // A cgroup counts as busy in the periods in which the kernel has throttled it.
-            shared_times: quota.throttled_periods().chain([machine]).collect(),
+            system_times: quota.throttled_periods().chain([machine]).collect(),
             shard_times: host.shard_times(),
-            large_batch_time: Duration::from_micros(large_batches.get()),
+            large_batch_time: Duration::from_micros(large_batch_micros.get()),
         };
-        let previous = last
+        let previous = last_sample
             .take()
             .filter(|previous: &Sample| now.at - previous.at < MAX_SAMPLE_AGE);
         let is_saturated =
             previous.is_some_and(|previous| now.utilisation(&previous, cores) > SATURATED);
-        last = Some(now);
+        last_sample = Some(now);
         is_saturated
     }
 }
@@ -111,7 +108,7 @@ mod tests {
         let sample = |seconds, process, busy, shard, log| Sample {
             at: at + Duration::from_secs(seconds),
             process_time: Duration::from_secs(process),
-            shared_times: vec![(0, seconds), (busy, seconds * 100)],
+            system_times: vec![(0, seconds), (busy, seconds * 100)],
             shard_times: vec![Duration::ZERO, Duration::from_secs(shard)],
             large_batch_time: Duration::from_secs(log),
         };

@@ -26,8 +26,16 @@ struct Object {
     descriptor: MessageDescriptor,
     /// The encoded fields that are not written yet.
     rest: Bytes,
-    /// The number of the field that was written last, and whether that field is a list. A list still needs its closing bracket.
-    last_field: Option<(u32, bool)>,
+    /// The field that was written last, or `None` before the first field.
+    last_field: Option<Field>,
+}
+
+/// A field of a message.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Field {
+    number: u32,
+    /// Whether the field is repeated. Its JSON list stays open until another field begins, or the message ends.
+    is_list: bool,
 }
 
 impl ResponseWriter {
@@ -52,23 +60,30 @@ impl ResponseWriter {
                 // The opening brace is written with the first field, so an object without fields needs both braces.
                 out.push_str(match object.last_field {
                     None => "{}",
-                    Some((_, true)) => "]}",
-                    Some((_, false)) => "}",
+                    Some(Field { is_list: true, .. }) => "]}",
+                    Some(_) => "}",
                 });
                 self.unfinished.pop();
             } else {
-                let nested = object.write_field(out);
-                let nested = nested
-                    .ok_or_else(|| Status::internal("multiraft: the response has no JSON form"));
-                self.unfinished.extend(nested?.0);
+                let written = object.write_field(out);
+                let written = written
+                    .ok_or_else(|| Status::internal("multiraft: the response has no JSON form"))?;
+                if let Written::UpToMessage(nested) = written {
+                    self.unfinished.push(nested);
+                }
             }
         }
         Ok(())
     }
 }
 
-/// The result of writing a field. If the field's value is a message, this holds that message, which must be written next.
-struct FieldWritten(Option<Object>);
+/// How much of a field was written.
+enum Written {
+    /// Nothing remains to be written.
+    Whole,
+    /// The field's value is this nested message, which must be written next.
+    UpToMessage(Object),
+}
 
 impl Object {
     fn new(descriptor: MessageDescriptor, rest: Bytes) -> Self {
@@ -80,20 +95,26 @@ impl Object {
     }
 
     /// Writes the next field. Returns `None` if the bytes are malformed.
-    fn write_field(&mut self, out: &mut String) -> Option<FieldWritten> {
+    fn write_field(&mut self, out: &mut String) -> Option<Written> {
         let (number, wire) = decode_key(&mut self.rest).ok()?;
         let Some(field) = self.descriptor.get_field(number) else {
             // Skip an unknown field. It comes from a newer node that has served a forwarded call.
             skip_field(wire, number, &mut self.rest, DecodeContext::default()).ok()?;
-            return Some(FieldWritten(None));
+            return Some(Written::Whole);
         };
-        let current = (number, field.is_list());
+        let current = Field {
+            number,
+            is_list: field.is_list(),
+        };
         match self.last_field.replace(current) {
             // A further item of the same list.
-            Some(last_field @ (_, true)) if last_field == current => out.push(','),
+            Some(last_field) if last_field.is_list && last_field == current => out.push(','),
             last_field => {
-                let separator =
-                    last_field.map_or("{", |(_, was_list)| if was_list { "]," } else { "," });
+                let separator = match last_field {
+                    None => "{",
+                    Some(Field { is_list: true, .. }) => "],",
+                    Some(_) => ",",
+                };
                 let opening = if field.is_list() { "[" } else { "" };
                 write!(out, "{separator}\"{}\":{opening}", field.name()).ok()?;
             }
@@ -101,14 +122,14 @@ impl Object {
         let kind = field.kind();
         if wire == WireType::Varint {
             write_number(out, &kind, decode_varint(&mut self.rest).ok()?)?;
-            return Some(FieldWritten(None));
+            return Some(Written::Whole);
         }
         let length = usize::try_from(decode_varint(&mut self.rest).ok()?).ok()?;
         let is_complete = wire == WireType::LengthDelimited && length <= self.rest.len();
         let mut value = is_complete.then(|| self.rest.split_to(length))?;
         match kind {
             Kind::Message(descriptor) => {
-                return Some(FieldWritten(Some(Self::new(descriptor, value))));
+                return Some(Written::UpToMessage(Self::new(descriptor, value)));
             }
             Kind::Bytes => {
                 out.push('"');
@@ -126,7 +147,7 @@ impl Object {
                 }
             }
         }
-        Some(FieldWritten(None))
+        Some(Written::Whole)
     }
 }
 

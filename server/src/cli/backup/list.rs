@@ -2,6 +2,9 @@
 //!
 //! The output has one entry for each timeline of each group. A timeline is a branch of the group's history. A quorum recovery, or a
 //! rollback of the nodes' volumes, starts a new timeline.
+//!
+//! The *directory* is the cluster's metadata group. A *tenant* is the set of clients of one group. A restore replaces the tenant's
+//! group with a new one, and the sequence of a tenant's groups is its *lineage*. A group is *live* until it is deleted.
 
 use std::io::{IsTerminal, stdout};
 
@@ -35,17 +38,16 @@ pub(crate) struct ListArgs {
 }
 
 pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
-    // `--directory` selects a cluster by the id of its directory (its metadata group). Without the flag, the bucket must hold the
-    // backups of only one cluster.
+    // `TheOnlyOne`: unless `--directory` selects a cluster, the bucket must hold the backups of exactly one.
     let source =
         &Source::open("backup list", args.bucket.location()?, Fallback::TheOnlyOne).await?;
-    // A restore replaces a group with a new one for the same clients (the tenant). A lineage is the sequence of one tenant's groups.
     let mut groups: Vec<GroupRecord> = match &args.group {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),
     };
-    // A deleted (not live) group is listed only if the bucket still has its folder. `work` runs the closure on a thread that may block.
+    // `work` runs the closure on a thread that may block.
     let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
+    // A deleted group is listed only if the bucket still has its folder.
     groups.retain(|group| is_live(group) || ids_in_bucket.binary_search(&group.group_id).is_ok());
     if !args.json {
         print_line(&format!("directory {}", source.directory()))?;
@@ -75,19 +77,14 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
 
 /// Describes one timeline of a group, as JSON and as text. `timeline_objects` must not be empty.
 fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -> (Value, String) {
+    let directory_id = source.directory();
     // A group is dropped if the directory was rolled back to a state that has no record of the group.
-    let (directory_id, is_dropped) = (source.directory(), source.tenants.is_dropped(group));
-    let (newest, ranges) = (
-        timeline_objects[timeline_objects.len() - 1].name,
-        ranges(timeline_objects),
-    );
-    let (timeline, bytes) = (
-        newest.timeline.number,
-        timeline_objects
-            .iter()
-            .map(|object| object.bytes)
-            .sum::<u64>(),
-    );
+    let is_dropped = source.tenants.is_dropped(group);
+    // An object's name holds its timeline and its revision.
+    let newest = timeline_objects[timeline_objects.len() - 1].name;
+    let timeline = newest.timeline.number;
+    let ranges = ranges(timeline_objects);
+    let bytes: u64 = timeline_objects.iter().map(|object| object.bytes).sum();
     // The successor is the id of the group that has replaced this one, or 0.
     let state = match group.successor {
         _ if is_live(group) => "",
@@ -114,13 +111,10 @@ fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -
             "firstRevision": first.revision, "firstTime": first.time.to_string(),
             "lastRevision": last.revision, "lastTime": last.time.to_string(),
         }));
-        // The revisions between this range and the next one cannot be restored.
-        let (from, to) = (
-            last.revision + 1,
-            ranges
-                .get(index + 1)
-                .map_or(newest.revision, |next| next.first.revision - 1),
-        );
+        // A gap extends from the end of this range to the next range, or else to the newest object. It cannot be restored.
+        let from = last.revision + 1;
+        let next_range = ranges.get(index + 1);
+        let to = next_range.map_or(newest.revision, |next| next.first.revision - 1);
         if from <= to {
             text.push(format!("  gap: the revisions {from} to {to}"));
             gaps.push(json!({"firstRevision": from, "lastRevision": to}));

@@ -33,14 +33,14 @@ use crate::telemetry::calls::code_in;
 /// A call that no node has accepted yet.
 pub(super) struct Offer<'a> {
     forwarder: &'a Forwarder,
-    /// The request's method, URI and headers.
+    /// The method, URI and headers of the request as the client has sent it.
     pub head: Parts,
     /// The request's body.
     upload: Upload,
     method: Method,
-    client: Credentials,
-    /// The client's call, against whose memory budget large headers are counted.
-    call: &'a OpenCall,
+    credentials: Credentials,
+    /// The call's share of its client's memory budget, against which large headers are counted.
+    open_call: &'a OpenCall,
     started_at: Instant,
     /// Records which members are slow to serve a KV call, so that later calls try those members last.
     attempt: Option<Attempt<'a>>,
@@ -69,16 +69,16 @@ impl<'a> Offer<'a> {
         head: Parts,
         upload: Upload,
         method: Method,
-        client: Credentials,
-        call: &'a OpenCall,
+        credentials: Credentials,
+        open_call: &'a OpenCall,
     ) -> Self {
         Self {
             forwarder,
             head,
             upload,
             method,
-            client,
-            call,
+            credentials,
+            open_call,
             started_at: Instant::now(),
             attempt: None,
         }
@@ -90,24 +90,24 @@ impl<'a> Offer<'a> {
 
     /// Offers the call to each member, and then again to those that would accept it as a last resort.
     ///
-    /// During an election, a stream that requires a leader skips the second round, and is retried later. That prevents this sequence:
+    /// During an election, a stream that requires a leader skips the second round, and is retried later. Otherwise this could happen:
     /// 1. The leader dies, and the watches that were forwarded to it end.
-    /// 2. The client resumes them at once, and a member refuses them with "no leader".
+    /// 2. The client resumes them at once. A member accepts them in the second round, and fails them with "no leader".
     /// 3. etcd's client treats that error as final, so a Kubernetes API server lists all its objects again.
     pub async fn send_to_members(&mut self, route: &Route) -> Result<OfferOutcome, Status> {
-        let Some(mut head) = self.outgoing_head(route)? else {
-            return if self.is_handled_locally(route) {
+        let Some(mut outgoing_head) = self.head_if_forwardable(route)? else {
+            return if self.has_local_fallback(route) {
                 Ok(OfferOutcome::Local)
             } else {
                 Err(tls_required_error())
             };
         };
-        let lane = self.lane(&head)?;
+        let lane = self.reserve_head_and_choose_lane(&outgoing_head)?;
         // After the timeout, the call is not retried any more.
         let has_timed_out = self.started_at.elapsed() > ROUTE_TIMEOUT;
         let (mut declined, mut has_overdue_member) = (Vec::new(), false);
         for member @ (node, _) in &route.members {
-            match self.try_member(route, member, &head, lane).await? {
+            match self.try_member(route, member, &outgoing_head, lane).await? {
                 MemberReply::Accepted(response) => return Ok(OfferOutcome::Accepted(response)),
                 MemberReply::Declined(fitness) => declined.push((*node, fitness)),
                 MemberReply::Overdue => has_overdue_member = true,
@@ -116,17 +116,19 @@ impl<'a> Offer<'a> {
         let is_electing = declined
             .iter()
             .any(|(_, fitness)| *fitness == Fitness::Waiting);
-        let is_stream_needing_leader = self.is_stream() && head.headers.contains_key(NEEDS_LEADER);
+        let is_stream_needing_leader =
+            self.is_stream() && outgoing_head.headers.contains_key(NEEDS_LEADER);
         if is_electing && is_stream_needing_leader && !has_timed_out {
             return Ok(OfferOutcome::Retry);
         }
-        head.headers
+        outgoing_head
+            .headers
             .insert(LAST_RESORT, HeaderValue::from_static("1"));
-        let local_fitness = self.own_fitness(route);
+        let local_fitness = self.local_fitness(route);
         for node in last_resorts(local_fitness, declined) {
             if let Some(member) = route.members.iter().find(|(id, _)| *id == node)
                 && let MemberReply::Accepted(response) =
-                    self.try_member(route, member, &head, lane).await?
+                    self.try_member(route, member, &outgoing_head, lane).await?
             {
                 return Ok(OfferOutcome::Accepted(response));
             }
@@ -135,30 +137,31 @@ impl<'a> Offer<'a> {
         let may_succeed_later = route.is_from_catalog || has_overdue_member;
         if local_fitness == Fitness::Unable && may_succeed_later && !has_timed_out {
             Ok(OfferOutcome::Retry)
-        } else if self.is_handled_locally(route) {
+        } else if self.has_local_fallback(route) {
             Ok(OfferOutcome::Local)
         } else {
             Err(no_member_error(route.group_ref.as_ref(), &route.members))
         }
     }
 
-    fn own_fitness(&self, route: &Route) -> Fitness {
+    fn local_fitness(&self, route: &Route) -> Fitness {
         route
             .group_id
             .map_or(Fitness::Unable, |group| self.forwarder.fitness(group))
     }
 
-    /// Returns whether this node handles a call that no member accepts. The node does so if it has a usable replica, or if
-    /// the catalog has no record of the call's group. In the second case, the local error is the most informative one.
-    fn is_handled_locally(&self, route: &Route) -> bool {
-        self.own_fitness(route) != Fitness::Unable
+    /// Returns whether this node handles a call that no member accepts. It does so in two cases:
+    /// - It has a usable replica.
+    /// - The catalog has no record of the call's group. The local service then gives the most informative error.
+    fn has_local_fallback(&self, route: &Route) -> bool {
+        self.local_fitness(route) != Fitness::Unable
             || (route.group_ref.is_some() && !route.is_from_catalog)
     }
 
     /// Builds the request head of the forwarded call. Returns `None` if the call has a secret that must not be sent without TLS.
-    fn outgoing_head(&self, route: &Route) -> Result<Option<Parts>, Status> {
+    fn head_if_forwardable(&self, route: &Route) -> Result<Option<Parts>, Status> {
         let (forwarder, group) = (self.forwarder, route.group_ref.as_ref());
-        let mut headers = self.client.headers(&self.head, group)?;
+        let mut headers = self.credentials.headers(&self.head, group)?;
         // The directory id names the cluster in which this node has looked up the receiver.
         if let Ok(cluster) = forwarder.agent.cluster() {
             headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
@@ -178,14 +181,14 @@ impl<'a> Offer<'a> {
 
     /// Counts a request head against its client's memory budget, and chooses its `Lane`. Nodes use separate connections (lanes)
     /// for unary calls, for streams, and for calls with large headers.
-    fn lane(&self, head: &Parts) -> Result<Lane, Status> {
+    fn reserve_head_and_choose_lane(&self, head: &Parts) -> Result<Lane, Status> {
         let bytes = envelope::head_bytes(head);
         if bytes > LARGE_HEAD_BYTES as usize {
             Err(Status::resource_exhausted(format!(
                 "multiraft: the call's headers and certificates have {bytes} bytes, and at most {LARGE_HEAD_BYTES} are forwarded: \
                  shorten the certificate chain"
             )))
-        } else if !self.call.try_reserve_if_large(bytes) {
+        } else if !self.open_call.try_reserve_if_large(bytes) {
             Err(BackendError::Busy.into())
         } else if bytes > USUAL_HEAD_BYTES {
             Ok(Lane::LargeHeads)
@@ -246,7 +249,7 @@ impl<'a> Offer<'a> {
             attempt.succeed();
         }
         // A bidirectional stream sends its messages only after a member has accepted it.
-        self.upload.start(body_sender);
+        self.upload.release_duplex(body_sender);
         Ok(MemberReply::Accepted(response))
     }
 }

@@ -4,8 +4,8 @@
 //! The node offers the call in up to two rounds. In the first, only a healthy replica ([`Fitness::Fit`]) accepts it. If all members
 //! decline, the node offers the call again as a last resort, and a less healthy replica may accept it.
 //!
-//! The *directory* is the optional Raft group that stores the cluster's metadata. Without a directory, a call is forwarded only if
-//! every member would give the same response.
+//! A call is either *for any member*, as data and auth calls are, or concerns one particular member, as a status request does. The
+//! second kind is forwarded only in a cluster with a *directory*, the optional Raft group that stores the cluster's metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,6 +43,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(200);
 pub(super) struct VerifiedChains {
     /// The verifier that accepted the chains, and the time at which the cache was started.
     verified_by: Option<(Arc<dyn ClientCertVerifier>, Instant)>,
+    /// Each client's certificate, by the header values that have carried its chain.
     chains: HashMap<Vec<HeaderValue>, ClientCertificate>,
     /// The total size of the cached chains.
     bytes: usize,
@@ -50,7 +51,7 @@ pub(super) struct VerifiedChains {
 
 impl VerifiedChains {
     /// Returns the cached chains. First clears the cache if it is too old or too large, or if the verifier was replaced.
-    fn chains(
+    fn current_chains(
         &mut self,
         verifier: &Arc<dyn ClientCertVerifier>,
     ) -> &mut HashMap<Vec<HeaderValue>, ClientCertificate> {
@@ -70,8 +71,8 @@ impl VerifiedChains {
 impl Forwarder {
     /// Identifies the client of a call from a tunnel. Declines a call that this node cannot serve, or would refuse.
     ///
-    /// Returns the call's group if the caller must run [`Self::wait_until_abandoned`] concurrently with the call, to end the
-    /// call if the replica stalls.
+    /// `Ok` accepts the call. With `Some(group)`, the caller must run [`Self::wait_until_abandoned`] concurrently with the call, to
+    /// end the call if that group's replica stalls. With `None`, the call runs to its end.
     pub fn admit<B>(
         &self,
         request: &mut Request<B>,
@@ -91,9 +92,9 @@ impl Forwarder {
         self.check_same_directory(request.headers())?;
         let is_page = is_group_page(request.uri().path());
         let is_admin_call = method.role().is_some();
-        let is_forwarded_with_directory = method.is_etcd_api() || is_admin_call || is_page;
-        let may_be_forwarded =
-            method.is_for_any_member() || (is_forwarded_with_directory && self.agent.is_enrolled());
+        let is_forwardable_with_directory = method.is_etcd_api() || is_admin_call || is_page;
+        let may_be_forwarded = method.is_for_any_member()
+            || (is_forwardable_with_directory && self.agent.is_enrolled());
         if !may_be_forwarded {
             return Err(Status::permission_denied("this call cannot be forwarded"));
         }
@@ -122,7 +123,7 @@ impl Forwarder {
         if request.headers().contains_key(DEDICATED_PORT) {
             request.extensions_mut().insert(DedicatedPort(group));
         }
-        let fitness = self.fitness_for_forwarded_call(group, method);
+        let fitness = self.fitness_for_method(group, method);
         let round = if request.headers().contains_key(LAST_RESORT) {
             Round::LastResort
         } else {
@@ -154,14 +155,14 @@ impl Forwarder {
     }
 
     /// Returns the fitness by which this node accepts or declines a call of this method.
-    fn fitness_for_forwarded_call(&self, group: GroupId, method: Method) -> Fitness {
-        match self.fitness_for_peers(group) {
-            // Any replica with a usable state can serve a request about itself, such as its status. `Sick` lets it accept that request
-            // as a last resort.
+    fn fitness_for_method(&self, group: GroupId, method: Method) -> Fitness {
+        match self.fitness_given_leader_contact(group) {
+            // A replica that cannot serve data can still report on itself if it has a usable state. It counts as `Sick`, because a
+            // replica of that fitness accepts a call as a last resort.
             Fitness::Unable if !method.is_for_any_member() && self.replicas().is_ready(group) => {
                 Fitness::Sick
             }
-            // `Waiting` makes a drained node accept data calls only as a last resort.
+            // A drained node counts as `Waiting`, so that it accepts data calls only as a last resort.
             Fitness::Fit if method.is_for_any_member() && self.is_drained_follower(group) => {
                 Fitness::Waiting
             }
@@ -175,9 +176,9 @@ impl Forwarder {
         self.node.host.is_drained() && self.replicas().leader(group) != Some(self.own_id())
     }
 
-    /// Returns the replica's fitness for a forwarded call. A replica that cannot reach its leader counts as `Waiting`, so that the
-    /// peer tries other members instead of waiting for an election here.
-    fn fitness_for_peers(&self, group: GroupId) -> Fitness {
+    /// Returns the replica's fitness, but `Waiting` for a fit replica that cannot reach its leader. The peer then tries other members
+    /// instead of waiting for an election here.
+    fn fitness_given_leader_contact(&self, group: GroupId) -> Fitness {
         match self.fitness(group) {
             Fitness::Fit if !self.reaches_leader(group) => Fitness::Waiting,
             fitness => fitness,
@@ -186,15 +187,15 @@ impl Forwarder {
 
     /// Completes with an error when the local replica should give up a forwarded call that is still running.
     ///
-    /// A read is declined as soon as the replica is not fit, so that the peer retries it elsewhere. A write that is given up has an
-    /// unknown outcome, so it is given up only when the group continues without this replica.
+    /// A read (`is_repeatable`) is declined once the replica is not fit, so that the peer retries it elsewhere. A write that is given
+    /// up has an unknown outcome, so it is given up only when the group also continues without this replica.
     pub async fn wait_until_abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
         // The first check comes after one election timeout for a read, and after two for a write.
         let elections = if method.is_repeatable() { 1 } else { 2 };
         tokio::time::sleep(election_time * elections).await;
         loop {
-            let fitness = self.fitness_for_peers(group);
+            let fitness = self.fitness_given_leader_contact(group);
             if fitness != Fitness::Fit && method.is_repeatable() {
                 return with_flag(refusal(group, fitness), DECLINED);
             }
@@ -224,17 +225,16 @@ impl Forwarder {
         &self,
         request: &mut Request<B>,
     ) -> Result<Option<ClientCertificate>, Status> {
-        let sent: Vec<HeaderValue> = request
+        let chain_headers: Vec<HeaderValue> = request
             .headers()
             .get_all(CERTIFICATE)
             .iter()
             .cloned()
             .collect();
-        let certificates = self.node.certificates.as_ref();
-        let Some((certificates, verifier)) =
-            certificates.and_then(|tls| Some((tls, tls.verifier()?)))
+        let node_tls = self.node.certificates.as_ref();
+        let Some((node_tls, verifier)) = node_tls.and_then(|tls| Some((tls, tls.verifier()?)))
         else {
-            if sent.is_empty() {
+            if chain_headers.is_empty() {
                 return Ok(None);
             }
             return Err(Status::unauthenticated(
@@ -244,8 +244,8 @@ impl Forwarder {
         let cached = self
             .verified_chains
             .lock()
-            .chains(&verifier)
-            .get(&sent)
+            .current_chains(&verifier)
+            .get(&chain_headers)
             .cloned();
         if let Some(cached) = cached.filter(|cached| !cached.valid_for().is_zero()) {
             return Ok(Some(cached));
@@ -256,17 +256,19 @@ impl Forwarder {
             chain.collect::<Result<Vec<CertificateDer>, _>>()
         });
         let chain = chain.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let checked = certificates.verify(&chain);
+        let checked = node_tls.verify(&chain);
         checked.map_err(|error| Status::unauthenticated(error.to_string()))?;
         let certificate = chain.first().map(|leaf| ClientCertificate::read(leaf));
         if let Some(certificate) = certificate.clone() {
             let mut cache = self.verified_chains.lock();
-            cache.bytes += sent.iter().map(HeaderValue::len).sum::<usize>();
+            cache.bytes += chain_headers.iter().map(HeaderValue::len).sum::<usize>();
             // Copy the values, because a header would keep the tunnel's whole receive buffer alive.
-            let sent = sent
+            let chain_headers = chain_headers
                 .iter()
                 .flat_map(|value| HeaderValue::from_bytes(value.as_bytes()));
-            cache.chains(&verifier).insert(sent.collect(), certificate);
+            cache
+                .current_chains(&verifier)
+                .insert(chain_headers.collect(), certificate);
         }
         Ok(certificate)
     }

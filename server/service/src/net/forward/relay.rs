@@ -34,10 +34,14 @@ use crate::methods::{Method, PREFIX_BYTES, Shape};
 /// A client that takes no frame for this long counts as not reading.
 const STALL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The error with which this node aborted a client's request stream. It is recorded here because the member sees only a stream
-/// reset, which it cannot tell from a lost tunnel.
+/// The error, if any, with which this node has aborted a client's request stream (its *upload*).
+///
+/// The abort resets the forwarded call, and that reset looks like a lost tunnel. The true error is therefore recorded here, and is
+/// reported to the client instead.
 #[derive(Clone, Default)]
-pub(super) struct UploadError(Arc<OnceLock<Status>>);
+pub(super) struct UploadError {
+    recorded: Arc<OnceLock<Status>>,
+}
 
 impl UploadError {
     /// Wraps a request body so that its error is recorded. As in tonic, a cancellation counts as a normal end.
@@ -47,7 +51,7 @@ impl UploadError {
             ready(
                 match frame.map_err(|error| Status::from_error(error.into_inner())) {
                     Err(status) if status.code() == Code::Cancelled => None,
-                    Err(status) => Some(Err(upload_error.0.get_or_init(|| status).clone())),
+                    Err(status) => Some(Err(upload_error.recorded.get_or_init(|| status).clone())),
                     frame => Some(frame),
                 },
             )
@@ -56,8 +60,8 @@ impl UploadError {
     }
 
     /// Returns the recorded error if there is one, and otherwise `other`.
-    pub fn or(&self, other: impl Into<Status>) -> Status {
-        self.0.get().cloned().unwrap_or_else(|| other.into())
+    pub fn recorded_or(&self, other: impl Into<Status>) -> Status {
+        self.recorded.get().cloned().unwrap_or_else(|| other.into())
     }
 }
 
@@ -81,6 +85,7 @@ impl Upload {
         upload_error: &UploadError,
     ) -> Result<Self, Status> {
         Ok(match method.shape {
+            // `Responses` is a call in which only the server streams, and `Upload` one in which only the client does.
             Shape::Unary | Shape::Responses => {
                 Self::Message(request_body::read_message(body, call).await?)
             }
@@ -90,7 +95,7 @@ impl Upload {
     }
 
     /// Returns a request body for one member. For a bidirectional stream, that body stays empty until the returned sender is passed
-    /// to [`Self::start`].
+    /// to [`Self::release_duplex`].
     pub fn body_for_member(&mut self) -> (Body, Option<oneshot::Sender<Body>>) {
         match self {
             Self::Message(message) => (message.clone().into(), None),
@@ -107,7 +112,7 @@ impl Upload {
     }
 
     /// Releases a bidirectional stream to the member that has accepted the call.
-    pub fn start(&mut self, body_sender: Option<oneshot::Sender<Body>>) {
+    pub fn release_duplex(&mut self, body_sender: Option<oneshot::Sender<Body>>) {
         if let (Self::Duplex(body), Some(body_sender)) = (self, body_sender) {
             drop(body_sender.send(std::mem::take(body))); // the member may have ended the call
         }
@@ -145,7 +150,7 @@ pub(super) async fn relay(
     }
     let mut frames = BodyStream::new(body).map(move |frame| {
         frame.map(copied).map_err(|_| {
-            upload_error.or(if method.has_response_stream() {
+            upload_error.recorded_or(if method.has_response_stream() {
                 BackendError::Unavailable(
                     "the node that served the stream is no longer reached".to_owned(),
                 )
@@ -196,18 +201,18 @@ pub(super) async fn relay(
     ))
 }
 
-/// Returns the maximum number of bytes that this node buffers of a unary response that begins with `first`.
+/// Returns the maximum number of bytes that this node buffers of a unary response. `first` is the data of its first frame.
 fn max_buffered_bytes(first: &[u8], protocol: Protocol) -> usize {
     // The buffered bytes are bounded by twice the flow-control window of a call.
-    let window = 2 * CALL_WINDOW_BYTES as usize;
+    let window_bytes = 2 * CALL_WINDOW_BYTES as usize;
     // A gRPC message starts with a compression flag and its length.
-    let message = match first.first_chunk::<PREFIX_BYTES>() {
+    let message_bytes = match first.first_chunk::<PREFIX_BYTES>() {
         Some(&[_, length @ ..]) => u32::from_be_bytes(length) as usize,
-        None => window,
+        None => window_bytes,
     };
     match protocol {
-        Protocol::OfficialGrpc | Protocol::OtherGrpc => message.min(window),
-        Protocol::Json => message, // the gateway translates whole messages
+        Protocol::OfficialGrpc | Protocol::OtherGrpc => message_bytes.min(window_bytes),
+        Protocol::Json => message_bytes, // the gateway translates whole messages
         Protocol::HttpPage => first.len(), // plain HTTP has no length prefix
     }
 }
@@ -227,7 +232,7 @@ async fn reserve_response(
     let mut reservation = Box::pin(reservation)
         .await
         .map_err(|_| BackendError::Busy)??;
-    // `add` fails if the budget cannot hold the response. `end` returns the finished reservation.
+    // `add` returns whether the budget can hold the response. `end` returns the finished reservation.
     if reservation.add(bytes) {
         Ok(reservation.end())
     } else {

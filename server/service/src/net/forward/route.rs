@@ -3,11 +3,12 @@
 //! The dispatcher calls [`Forwarder::route`] for each request. What can be forwarded depends on whether this node is *enrolled* in
 //! a directory, which is the optional Raft group that stores the cluster's metadata:
 //!
-//! | Request | Forwarded to | Without a directory |
+//! | Request | Forwarded to | Forwarded without a directory too |
 //! |---|---|---|
-//! | A call to etcd's API | another member of its group, unless the local replica is fit to serve it | only data and auth calls |
-//! | A health or metrics page of a group | the same | not forwarded |
-//! | An administrative call | the node that its metadata names | not forwarded |
+//! | A data or auth call of etcd's API | another member of its group, unless the local replica is fit to serve it | for etcd's clients |
+//! | Any other call of etcd's API | the same | no |
+//! | A health or metrics page of a group | the same | no |
+//! | An administrative call | the node that its gRPC metadata names | no |
 //!
 //! An enrolled node looks groups up in its *catalog*, which is its copy of the directory's records. Any other node knows only the
 //! groups of its own replicas.
@@ -144,8 +145,8 @@ impl Forwarder {
             .filter(|record| is_live(record));
         if let Some(id) = group_id {
             let fitness = self.fitness_for_request(id, record, method, metadata);
-            // A call stays here if the local replica is fit and is not being removed. It also stays if the replica's log conflicts with
-            // those of the other members.
+            // A call stays here if the local replica is fit and is not being removed. It also stays if the replica has stopped because
+            // its log conflicts with those of the other members.
             if serves_here(self.own_id(), fitness, record) || self.replicas().is_in_conflict(id) {
                 return None;
             }
@@ -156,13 +157,14 @@ impl Forwarder {
             return Some(ForwardTarget::UnknownGroup);
         }
         // The forwarded call names its group explicitly, because the receiver may have another default group or other host names.
+        // `group_refs` lists each name or id by which the request and the client's certificate refer to the group.
         let mut group_refs = self.node.gate.group_refs(metadata, extensions).ok()?;
         group_refs.dedup();
         let group_ref = if group_refs.len() == 1 {
             group_refs.pop()?
         } else {
-            // The request and the client's certificate refer to the group in different ways, such as by name and by id. Only a node
-            // that knows the group's id can check that both mean the same group, so without the id the call stays here.
+            // The references differ, for example as a name and an id. Only a node that knows the group's id can check that they mean
+            // the same group, so without the id the call stays here.
             GroupRef::Id(group_id?)
         };
         Some(ForwardTarget::Nodes(Route {
@@ -181,6 +183,7 @@ impl Forwarder {
         method: Method,
         metadata: &MetadataMap,
     ) -> Fitness {
+        // A data or auth call gets the same response from any member.
         if method.is_for_any_member() {
             return match self.fitness(group) {
                 // The call requires a leader, and this replica knows none. Another member may know one.
@@ -188,11 +191,10 @@ impl Forwarder {
                 fitness => fitness,
             };
         }
-        // The request is about the member itself, such as its status, and needs none of the group's data. If the operator chooses
-        // the group's members (`is_pinned`, or no record), any local replica can respond. If the directory chooses them, the replica
-        // must have a usable state first.
-        let is_placed_by_hand = record.is_none_or(|record| record.is_pinned);
-        let can_answer = if is_placed_by_hand {
+        // The request is about the member itself, such as its status, and needs none of the group's data. Any local replica can
+        // respond if the operator chooses the group's members. If the directory chooses them, the replica must have a usable state.
+        let operator_chooses_members = record.is_none_or(|record| record.is_pinned);
+        let can_answer = if operator_chooses_members {
             self.replicas().has_replica(group)
         } else {
             self.replicas().is_ready(group)

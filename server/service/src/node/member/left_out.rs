@@ -26,16 +26,22 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The polling period while there is no leader. It is short, so that outcasts stop before they elect a leader.
 const LEADERLESS_PERIOD: Duration = Duration::from_millis(100);
 
+/// The result of polling one peer.
+enum PollOutcome {
+    /// The peer at this address has recovered the group without this member.
+    LeftOut(PeerAddress),
+    /// The poll has shown no such recovery, and this peer is due for its next poll.
+    PollAgain(NodeId),
+}
+
 impl Node {
-    /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has detected the
-    /// recovery, and `None` if Raft has.
+    /// Waits until a peer has recovered the group without this member. Returns the peer's address if a poll has revealed the
+    /// recovery, and `None` if a Raft message has.
     #[doc(hidden)]
     pub async fn left_out(&self) -> Option<PeerAddress> {
+        let mut polls = FuturesUnordered::new();
         // The set starts with this node's own id, so that the node never polls itself.
-        let (mut polls, mut being_polled) = (
-            FuturesUnordered::new(),
-            BTreeSet::from([self.parts.about.node]),
-        );
+        let mut being_polled = BTreeSet::from([self.parts.about.node]);
         while !self.parts.host.supervision().is_outcast(EtcdMember::GROUP) {
             let membership = self.parts.events.membership(EtcdMember::GROUP);
             for (peer, member) in membership.unwrap_or_default().members {
@@ -44,32 +50,27 @@ impl Node {
                 }
             }
             match polls.next().await {
-                Some((_, Some(address))) => return Some(address),
-                Some((peer, None)) => drop(being_polled.remove(&peer)),
+                Some(PollOutcome::LeftOut(address)) => return Some(address),
+                Some(PollOutcome::PollAgain(peer)) => drop(being_polled.remove(&peer)),
                 None => sleep(PERIOD).await,
             }
         }
         None
     }
 
-    /// Polls one peer. If the peer has recovered the group without this member, the call returns the peer's id and address at once.
-    /// Otherwise the call pauses until the next poll is due, and returns the id with `None`.
-    async fn poll_peer_and_pause(
-        &self,
-        peer: NodeId,
-        address: PeerAddress,
-    ) -> (NodeId, Option<PeerAddress>) {
+    /// Polls one peer. `LeftOut` is returned at once, and `PollAgain` only after the pause between two polls.
+    async fn poll_peer_and_pause(&self, peer: NodeId, address: PeerAddress) -> PollOutcome {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
         // `view_of` asks the peer for its term and its members. A peer that is merely behind may lack this member too, so the peer
-        // must also have seen a later recovery. Each recovery advances the term by `TERM_LEAP`.
-        if let Some((term, peer_membership)) =
+        // must also have seen a later recovery. Each recovery advances the term by `TERM_LEAP`, so `term / TERM_LEAP` counts them.
+        if let Some((peer_term, peer_membership)) =
             view_of(&parts.transport, peer, &address, group).await
             && !peer_membership.members.contains_key(&parts.about.node)
             && let Some(own) = parts.host.status(&[group]).await.pop()
             && !own.is_joining
-            && term / TERM_LEAP > own.term.0 / TERM_LEAP
+            && peer_term / TERM_LEAP > own.term.0 / TERM_LEAP
         {
-            return (peer, Some(address));
+            return PollOutcome::LeftOut(address);
         }
         sleep(
             parts
@@ -78,6 +79,6 @@ impl Node {
                 .map_or(LEADERLESS_PERIOD, |_| PERIOD),
         )
         .await;
-        (peer, None)
+        PollOutcome::PollAgain(peer)
     }
 }

@@ -1,4 +1,7 @@
-//! Receives an uploaded backup: spools it to a file, verifies it, and writes it as the new group's snapshot.
+//! Receives an uploaded backup: spools it to a temporary file, verifies it, and writes it as the new group's snapshot.
+//!
+//! The backup is an etcd snapshot file, or has the *legacy* format of multiraft's first release. An etcd snapshot file may end with
+//! the SHA-256 of its other bytes.
 //!
 //! `Operations::import_from` passes an `Upload` to the engine, which calls its `write_to`.
 
@@ -14,7 +17,7 @@ use multiraft_proto::admin::{Backup, ImportResponse};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use super::BackupPermit;
+use super::TransferPermits;
 
 /// The largest part that is accepted.
 const MAX_PART_BYTES: usize = 1 << 20;
@@ -22,7 +25,7 @@ const MAX_PART_BYTES: usize = 1 << 20;
 /// flush gigabytes of dirty pages at once. The Raft log's syncs would wait behind them, and all groups of the node would stall.
 const SYNC_BYTES: u64 = 16 << 20;
 const HASH_BYTES: usize = 32;
-/// The length of an etcd database is a multiple of this size. As in etcd, a remainder of 32 bytes shows that a hash follows.
+/// The length of an etcd database is a multiple of this size. As in etcd, a file with 32 further bytes ends with a hash.
 const SECTOR_BYTES: u64 = 512;
 /// The maximum number of oversized keys (whose values are too large for a put) that the response to an import lists.
 const MAX_LISTED_KEYS: usize = 10;
@@ -38,36 +41,36 @@ pub(super) struct Upload {
     /// The group's quota, in bytes. 0 means no limit.
     pub quota: u64,
     /// Whether the data may exceed the quota. It is set when the backup replaces an existing group, which must not be refused.
-    pub may_be_full: bool,
+    pub may_exceed_quota: bool,
     /// The amount by which the group's revision is raised, as with etcd's `--bump-revision`.
     pub bump: Bump,
     /// The channel for the response, which is sent once the upload is verified. The channel closes if the client disconnects.
-    pub done: Option<oneshot::Sender<ImportResponse>>,
+    pub response_sender: Option<oneshot::Sender<ImportResponse>>,
     /// The import's permits. They are held until the group has started, or the failed import is cleaned up.
-    pub _held: (BackupPermit, OwnedSemaphorePermit),
+    pub _permits: (TransferPermits, OwnedSemaphorePermit),
 }
 
-/// The format of the data in the requests.
+/// How the requests carry the backup.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Framing {
-    /// Pieces of a file.
+    /// The requests carry consecutive pieces of a file, which may have either format.
     File,
-    /// The parts of a backup in the legacy format, which a client of multiraft's first release sends.
+    /// Each request carries one part of a legacy backup, without the file's framing. A client of the first release sends these.
     LegacyParts,
 }
 
 impl SnapshotView for Upload {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
         let (spool, framing) = self.receive()?;
-        let done = self.done.take().expect("a view is written once");
+        let response_sender = self.response_sender.take().expect("a view is written once");
         let (imported, backup) = spool.import(
             self.bump,
             &mut Cancellable {
                 out,
-                response_sender: &done,
+                response_sender: &response_sender,
             },
         )?;
-        let is_full = self.check_quota(imported.restored)?;
+        let reaches_quota = self.check_quota(imported.restored)?;
         // The upload is accepted, so the space for the group's state is reserved with the highest priority.
         self.claim
             .extend(Priority::Accepted, imported.restored.bytes)?;
@@ -78,18 +81,19 @@ impl SnapshotView for Upload {
             index: imported.index.0,
             oversized_count: imported.oversized.len() as u64,
             oversized_keys: listed.map(|key| key.to_vec()).collect(),
-            is_full,
+            is_full: reaches_quota,
         };
-        done.send(response).map_err(|_| client_left())
+        response_sender.send(response).map_err(|_| client_left())
     }
 }
 
 impl Upload {
-    /// Writes the whole upload to a temporary file. Returns that file and the upload's format.
+    /// Writes the whole upload to a temporary file. Returns that file and the upload's framing.
     fn receive(&mut self) -> io::Result<(SpoolFile, Framing)> {
         let mut spool = SpoolFile::new(tempfile::tempfile_in(&self.dir)?);
         let mut next = self.next_part()?;
         let framing = if next.as_deref().is_some_and(legacy::is_header) {
+            // The parts are assembled into a legacy file: its magic bytes, and then each part with a length prefix.
             spool.append(&legacy::MAGIC)?;
             Framing::LegacyParts
         } else {
@@ -100,9 +104,8 @@ impl Upload {
                 Framing::File if data.len() > MAX_PART_BYTES => {
                     return Err(invalid("a part of more than 1 MiB"));
                 }
-                // The pieces of a file need no length prefix.
                 Framing::File => {}
-                // Each part gets a length prefix. The legacy reader later refuses a part that is too long.
+                // The legacy reader later refuses a part that is too long.
                 Framing::LegacyParts => {
                     let length = u32::try_from(data.len()).unwrap_or(u32::MAX);
                     spool.append(&length.to_le_bytes())?;
@@ -122,12 +125,12 @@ impl Upload {
         part.ok_or_else(|| invalid("it did not come whole"))
     }
 
-    /// Returns whether the data reaches the quota. That is an error unless `may_be_full` is set, because the new group would refuse
+    /// Returns whether the data reaches the quota. That is an error unless `may_exceed_quota` is set, because the new group would refuse
     /// almost every put.
     fn check_quota(&self, restored: Restored) -> io::Result<bool> {
-        let is_full = self.quota != 0 && restored.bytes >= self.quota;
-        if !is_full || self.may_be_full {
-            return Ok(is_full);
+        let reaches_quota = self.quota != 0 && restored.bytes >= self.quota;
+        if !reaches_quota || self.may_exceed_quota {
+            return Ok(reaches_quota);
         }
         let (bytes, quota) = (restored.bytes, self.quota);
         let text = format!(
@@ -222,12 +225,13 @@ impl SpoolFile {
             let (imported, checksum) = legacy::import_bumped(BufReader::new(self.file), bump, out)?;
             (imported, checksum.bytes, checksum.sha256)
         } else {
-            let (file, bytes, sha256) = self.end()?;
+            let (file, bytes, sha256) = self.finish_etcd_snapshot()?;
             // `multiraft etcd` keeps a placeholder file at the path of etcd's database. That file contains no data.
             if backup::is_placeholder(&file)? {
                 return Err(io::Error::new(ErrorKind::InvalidData, backup::PLACEHOLDER));
             }
-            let imported = backup::import_bumped((file, bytes), rand::random(), bump, out)?;
+            let token_key = rand::random();
+            let imported = backup::import_bumped((file, bytes), token_key, bump, out)?;
             (imported, bytes, sha256)
         };
         let backup = Backup {
@@ -239,7 +243,7 @@ impl SpoolFile {
     }
 
     /// Completes an etcd snapshot, and verifies its hash if it has one. Returns the file, its length and its hash.
-    fn end(mut self) -> io::Result<(File, u64, Vec<u8>)> {
+    fn finish_etcd_snapshot(mut self) -> io::Result<(File, u64, Vec<u8>)> {
         let has_hash = self.bytes.is_multiple_of(SECTOR_BYTES) && self.tail.len() == HASH_BYTES;
         if !has_hash {
             self.flush_tail(self.tail.len())?;

@@ -1,7 +1,10 @@
 //! Notifies peers of the groups that must stop growing because this node is short of memory.
 //!
-//! The restriction of one group is called a *stop*. A *notice* is a message that lists stops. A node with enough memory sends no
-//! notices. The task in `memory.rs` sends the notices, and `peers.rs` passes received ones to `on_notice`.
+//! The restriction of one group is called a *stop*. `Stop::Large` refuses only large requests that add data, and `Stop::All` refuses
+//! all of them. A *notice* is a message that lists these two kinds as `limited_groups` and `stopped_groups`.
+//!
+//! A node with enough memory sends no notices, except empty ones that end its earlier stops. The task in `memory.rs` sends the
+//! notices, and `peers.rs` passes received ones to `on_notice`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,8 +33,15 @@ const GROUPS_PER_NOTICE: usize = 800;
 pub(super) struct Notifier {
     /// The last notice to each peer that may still enforce a stop.
     sent: BTreeMap<NodeId, SentNotice>,
-    /// The notices in flight. Each task returns its peer, and whether the peer has confirmed that all stops have ended.
-    calls: JoinSet<(NodeId, bool)>,
+    /// The notices in flight.
+    deliveries: JoinSet<Delivery>,
+}
+
+/// The outcome of sending the current stops to one peer.
+struct Delivery {
+    peer: NodeId,
+    /// Whether the peer has confirmed a notice without stops, and so enforces none any more.
+    has_confirmed_end: bool,
 }
 
 struct SentNotice {
@@ -60,22 +70,25 @@ impl Notifier {
             let transport = Arc::clone(&node.transport);
             let notices = split(stops);
             let ends_all_stops = stops.is_empty();
-            self.calls.spawn(async move {
+            self.deliveries.spawn(async move {
                 let outcome = deliver(&transport, peer, &address, notices).await;
                 if let Err(error) = &outcome {
                     tracing::debug!(%peer, %error, "a peer has missed a notice about memory");
                 }
-                (peer, ends_all_stops && outcome.is_ok())
+                Delivery {
+                    peer,
+                    has_confirmed_end: ends_all_stops && outcome.is_ok(),
+                }
             });
         }
     }
 
     /// Handles the finished deliveries. A peer is forgotten once it has confirmed that all stops have ended.
     fn collect_outcomes(&mut self) {
-        while let Some(Ok((peer, has_confirmed_end))) = self.calls.try_join_next() {
-            if has_confirmed_end {
-                self.sent.remove(&peer);
-            } else if let Some(sent) = self.sent.get_mut(&peer) {
+        while let Some(Ok(delivery)) = self.deliveries.try_join_next() {
+            if delivery.has_confirmed_end {
+                self.sent.remove(&delivery.peer);
+            } else if let Some(sent) = self.sent.get_mut(&delivery.peer) {
                 sent.is_in_flight = false;
             }
         }
@@ -90,8 +103,8 @@ impl Notifier {
     }
 }
 
-/// Splits the stops into notices of limited size. A notice replaces all earlier stops in its range of group ids, so the ranges
-/// together cover all ids.
+/// Splits the stops into notices of limited size. Each notice has a range of group ids, and replaces all earlier stops in that
+/// range. The ranges together cover all ids, so that no outdated stop remains.
 fn split(stops: &Stops) -> Vec<MemoryNotice> {
     let notice_from = |first_group| MemoryNotice {
         first_group,
@@ -106,7 +119,6 @@ fn split(stops: &Stops) -> Vec<MemoryNotice> {
             notices.push(std::mem::replace(&mut notice, notice_from(id)));
         }
         match stop {
-            // `Large` refuses only large requests that add data, and `All` refuses all of them.
             Stop::Large => notice.limited_groups.push(id),
             Stop::All => notice.stopped_groups.push(id),
         }
