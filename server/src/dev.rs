@@ -1,7 +1,8 @@
 //! Runs `multiraft dev`: a whole cluster in this process, for experiments. The nodes use real files and real gRPC.
 //!
-//! The nodes also form a *directory*, which is the cluster's metadata group. It runs a planner that spreads the replicas of new
-//! groups over zones (failure domains).
+//! A first run starts the nodes, and bootstraps the groups 1 to `--groups` with a replica on every node. It then creates the
+//! cluster's metadata group (the `directory`), whose planner spreads the replicas of later groups over zones (failure domains).
+//! A later run reuses the data.
 
 mod backup;
 
@@ -50,27 +51,27 @@ const MAX_GROUPS_PER_CALL: usize = 5_000;
 /// Runs a cluster until Ctrl-C.
 pub async fn run(args: DevArgs) -> Result<(), Failure> {
     if args.fresh {
-        let stored = stored_nodes(&args.data_dir)?;
-        if stored.iter().any(|node| is_log_locked(node)) {
-            let what = "a cluster that is running: stop it first";
-            return unusable_data_error(&args, what);
+        let old_dirs = node_dirs(&args.data_dir)?;
+        if old_dirs.iter().any(|dir| is_log_locked(dir)) {
+            let content = "a cluster that is running: stop it first";
+            return Err(unusable_data(&args, content));
         }
-        for node in stored {
-            std::fs::remove_dir_all(&node)?;
+        for dir in old_dirs {
+            std::fs::remove_dir_all(&dir)?;
         }
         backup::clear(&args.data_dir)?;
     }
-    // The number of nodes that an earlier run has left on disk. It is 0 for a new cluster.
-    let stored = stored_nodes(&args.data_dir)?.len();
-    if stored != 0 && stored != usize::from(args.nodes) {
-        return unusable_data_error(
-            &args,
-            &format!("{stored} nodes: give --nodes {stored}, or begin anew with --fresh"),
+    let stored_count = node_dirs(&args.data_dir)?.len();
+    let is_first_run = stored_count == 0;
+    if !is_first_run && stored_count != usize::from(args.nodes) {
+        let content = format!(
+            "{stored_count} nodes: give --nodes {stored_count}, or begin anew with --fresh"
         );
+        return Err(unusable_data(&args, &content));
     }
-    // Backups need the metadata group, which the data of an earlier release may lack.
-    let has_metadata_group = stored == 0 || args.data_dir.join("node-1/cluster").exists();
-    let backup = has_metadata_group
+    // Backups need the metadata group. A first run creates it below, but the data of an earlier release may lack it.
+    let can_back_up = is_first_run || args.data_dir.join("node-1/cluster").exists();
+    let backup = can_back_up
         .then(|| backup::prepare(&args.data_dir))
         .transpose()?;
     let started_at = Instant::now();
@@ -87,10 +88,10 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
             Ok(node) => nodes.push(node),
             Err(error) => {
                 stop(nodes).await;
-                if stored == 0 {
-                    let created_dirs = stored_nodes(&args.data_dir)?.into_iter();
-                    for node in created_dirs.filter(|node| !is_log_locked(node)) {
-                        std::fs::remove_dir_all(&node)?; // this run has created the folder, so it holds no user data
+                if is_first_run {
+                    let created_dirs = node_dirs(&args.data_dir)?.into_iter();
+                    for dir in created_dirs.filter(|dir| !is_log_locked(dir)) {
+                        std::fs::remove_dir_all(&dir)?; // this run has created the folder, so it holds no user data
                     }
                 }
                 return Err(startup_failure(error, &args));
@@ -99,8 +100,8 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     }
     let channels = connect(&nodes).await?;
     let node_statuses = bootstrap_all_groups(&args, &channels, &bar).await?;
-    let port = first_group_port(&args, &node_statuses, &channels).await;
-    if stored == 0 {
+    let group_port = ensure_first_group_port(&args, &node_statuses, &channels).await;
+    if is_first_run {
         bar.set_message("founding the directory");
         create_metadata_group(&nodes).await?;
     }
@@ -108,11 +109,11 @@ pub async fn run(args: DevArgs) -> Result<(), Failure> {
     // The handlers are installed before the summary mentions Ctrl-C, and stay installed, so that no signal is lost during output.
     let mut signals = StopSignals::new()?;
     let summary_time = SystemTime::now();
-    print_summary(&args, &node_statuses, port, started_at.elapsed())?;
+    print_summary(&args, &node_statuses, group_port, started_at.elapsed())?;
     let (events, mut event_receiver) = mpsc::channel(1024);
     let mut watchers = JoinSet::new();
     for (node, channel) in nodes.iter().zip(channels) {
-        watchers.spawn(watch(
+        watchers.spawn(forward_events(
             node.about().node,
             channel,
             summary_time,
@@ -175,26 +176,26 @@ fn progress_bar(groups: u64) -> ProgressBar {
 }
 
 /// Whether a running node holds the lock of the log in this data directory.
-fn is_log_locked(node: &Path) -> bool {
-    let lock = File::open(node.join("log").join("LOCK"));
+fn is_log_locked(node_dir: &Path) -> bool {
+    let lock = File::open(node_dir.join("log").join("LOCK"));
     lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
 }
 
-/// Returns the nodes' data directories from earlier runs. Other entries of `data_dir` are ignored.
-fn stored_nodes(data_dir: &Path) -> Result<Vec<PathBuf>, Failure> {
+/// Returns the nodes' folders in `data_dir`. Other entries are ignored.
+fn node_dirs(data_dir: &Path) -> Result<Vec<PathBuf>, Failure> {
     let Ok(entries) = std::fs::read_dir(data_dir) else {
         return Ok(Vec::new());
     };
-    let mut nodes = Vec::new();
+    let mut dirs = Vec::new();
     for entry in entries {
         let path = entry?.path();
         let name = path.file_name().map(std::ffi::OsStr::to_string_lossy);
         let is_node = name.is_some_and(|name| name.starts_with("node-"));
         if is_node && path.join("log").join("IDENTITY").is_file() {
-            nodes.push(path);
+            dirs.push(path);
         }
     }
-    Ok(nodes)
+    Ok(dirs)
 }
 
 /// Returns the settings of the node with this id. Its ports are counted from `--base-port`.
@@ -246,7 +247,7 @@ async fn bootstrap_all_groups(
             role: Role::Member.into(),
         })
         .collect();
-    let existing = statuses(channels).await?;
+    let existing = fetch_statuses(channels).await?;
     check_ports_unchanged(args, &existing, &members)?;
     let missing_per_node = missing_groups(args.groups, &existing, &members);
     let mut calls = JoinSet::new();
@@ -258,7 +259,7 @@ async fn bootstrap_all_groups(
     }
     let deadline = Instant::now() + LEADER_TIMEOUT;
     loop {
-        let nodes = statuses(channels).await?;
+        let nodes = fetch_statuses(channels).await?;
         let (ready, all) = count_with_leader(&nodes, args.groups);
         bar.set_position(u64::from(ready));
         if ready == all || Instant::now() > deadline {
@@ -286,8 +287,8 @@ async fn create_metadata_group(nodes: &[Node]) -> Result<(), Failure> {
 
 /// Returns the dedicated port of group 1 on node 1, which the summary suggests for `etcdctl`.
 ///
-/// A group without a port gets one, unless there are so many nodes that its ports could collide with their API or Raft ports.
-async fn first_group_port(
+/// If the group has no such port yet, it gets one, unless there are so many nodes that the port could collide with another.
+async fn ensure_first_group_port(
     args: &DevArgs,
     nodes: &[StatusResponse],
     channels: &[Channel],
@@ -298,8 +299,11 @@ async fn first_group_port(
         .iter()
         .find(|group| group.group_id == 1)?;
     // Port 0 means that the group has no dedicated port.
-    if group.port != 0 || args.nodes >= GROUP_PORT_OFFSET {
-        return Some(group.port).filter(|port| *port != 0);
+    if group.port != 0 {
+        return Some(group.port);
+    }
+    if args.nodes >= GROUP_PORT_OFFSET {
+        return None;
     }
     let port = u32::from(args.base_port + GROUP_PORT_OFFSET + 1);
     let response = admin(&channels[0])
@@ -311,13 +315,13 @@ async fn first_group_port(
     Some(port)
 }
 
-/// Returns the failure for a data directory that cannot be used. `what` describes its content.
-fn unusable_data_error(args: &DevArgs, what: &str) -> Result<(), Failure> {
+/// Returns the failure for a data directory that cannot be used. `content` says what it holds, and what the user can do.
+fn unusable_data(args: &DevArgs, content: &str) -> Failure {
     let data = args.data_dir.display();
-    Err(Failure::Refused {
+    Failure::Refused {
         what: "dev",
-        message: format!("{data} has the data of {what}"),
-    })
+        message: format!("{data} has the data of {content}"),
+    }
 }
 
 /// Fails if the data of an earlier run was created with other Raft ports.
@@ -330,6 +334,7 @@ fn check_ports_unchanged(
     desired: &[MemberConfig],
 ) -> Result<(), Failure> {
     let groups = nodes.iter().flat_map(|node| &node.groups);
+    // `false` sorts first, so the metadata group wins over any lower id.
     let reference_group =
         groups.min_by_key(|group| (!is_directory(group.group_id), group.group_id));
     let stored_members = reference_group.map_or(&[][..], |group| &group.members);
@@ -340,20 +345,20 @@ fn check_ports_unchanged(
     if let Some(changed) = stored_members.iter().find(has_other_port) {
         let offset = i32::from(RAFT_PORT_OFFSET) + i32::try_from(changed.node_id).unwrap_or(0);
         let base = changed.port - offset;
-        let what =
+        let content =
             format!("nodes at other ports: give --base-port {base}, or begin anew with --fresh");
-        return unusable_data_error(args, &what);
+        return Err(unusable_data(args, &content));
     }
     Ok(())
 }
 
 /// Returns the groups that each node has to bootstrap.
 ///
-/// The result has one list for each item of `nodes`, with ids from 1 to `groups`. It includes groups that other nodes already have,
-/// because an earlier run may have been interrupted. A group whose members differ from the desired ones was changed by a user, and
-/// is skipped.
+/// The result has one list for each item of `nodes`: the ids from 1 to `group_count` that this node lacks. An interrupted run may have
+/// bootstrapped a group on some nodes only, so a group is listed even if other nodes have it. The exception is a group whose members
+/// differ from `desired`, because a user has changed it.
 fn missing_groups(
-    groups: u32,
+    group_count: u32,
     nodes: &[StatusResponse],
     desired: &[MemberConfig],
 ) -> Vec<Vec<u32>> {
@@ -362,13 +367,14 @@ fn missing_groups(
     let changed: BTreeSet<u32> = changed.map(|group| group.group_id).collect();
     let missing_on = |node: &StatusResponse| {
         let existing: BTreeSet<u32> = node.groups.iter().map(|group| group.group_id).collect();
-        let missing = (1..=groups).filter(|id| !existing.contains(id) && !changed.contains(id));
+        let missing =
+            (1..=group_count).filter(|id| !existing.contains(id) && !changed.contains(id));
         missing.collect()
     };
     nodes.iter().map(missing_on).collect()
 }
 
-async fn statuses(channels: &[Channel]) -> Result<Vec<StatusResponse>, Failure> {
+async fn fetch_statuses(channels: &[Channel]) -> Result<Vec<StatusResponse>, Failure> {
     let mut nodes = Vec::new();
     for channel in channels {
         let mut admin = admin(channel);
@@ -385,15 +391,15 @@ fn admin(channel: &Channel) -> AdminClient<Channel> {
 
 /// Returns the number of groups in which every replica knows a leader, and the number of groups that exist on any node.
 ///
-/// Only the ids from 1 to `groups` are counted.
-fn count_with_leader(nodes: &[StatusResponse], groups: u32) -> (u32, u32) {
+/// Only the ids from 1 to `max_group_id` are counted.
+fn count_with_leader(nodes: &[StatusResponse], max_group_id: u32) -> (u32, u32) {
     let mut has_leader = BTreeMap::new();
     for group in nodes.iter().flat_map(|node| &node.groups) {
-        if group.group_id <= groups {
+        if group.group_id <= max_group_id {
             *has_leader.entry(group.group_id).or_insert(true) &= group.leader_id != 0;
         }
     }
-    let count = |number: usize| u32::try_from(number).unwrap_or(groups);
+    let count = |number: usize| u32::try_from(number).unwrap_or(max_group_id);
     let ready = has_leader.values().filter(|is_known| **is_known).count();
     (count(ready), count(has_leader.len()))
 }
@@ -436,7 +442,7 @@ fn call_failure(what: &'static str, status: tonic::Status) -> Failure {
 fn print_summary(
     args: &DevArgs,
     nodes: &[StatusResponse],
-    port: Option<u32>,
+    group_port: Option<u32>,
     startup_time: Duration,
 ) -> Result<(), Failure> {
     let (ready, groups) = count_with_leader(nodes, args.groups);
@@ -453,9 +459,9 @@ fn print_summary(
     let program = program.display();
     let api = |id: u16| format!("127.0.0.1:{}", args.base_port + id);
     let (first, last) = (api(1), api(args.nodes));
-    if let Some(port) = port {
+    if let Some(group_port) = group_port {
         print_message(&format!(
-            "group 1 has a port of its own: etcdctl --endpoints 127.0.0.1:{port} get greeting\n"
+            "group 1 has a port of its own: etcdctl --endpoints 127.0.0.1:{group_port} get greeting\n"
         ))?;
     }
     let config = args.data_dir.join(backup::CONFIG);
@@ -490,7 +496,7 @@ fn program() -> PathBuf {
 
 /// Forwards a node's events from `summary_time` on. Older events are dropped: a watch starts with events that describe the
 /// current state, which the summary's tables have already shown.
-async fn watch(
+async fn forward_events(
     node: NodeId,
     channel: Channel,
     summary_time: SystemTime,

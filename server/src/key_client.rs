@@ -7,7 +7,8 @@
 //! - Without `--group`, the request names no group. The node then selects the group from the client's certificate or from the
 //!   host name, or uses its default group.
 //! - A write goes to a second endpoint only if the first one has stated that it did not accept the write.
-//! - Without `--group`, a write does not fail over between a host name that may select a group and a host that cannot.
+//! - Without `--group`, a write does not fail over from a host name such as `orders.localhost` to a host that cannot select a
+//!   group, such as an IP address, or the other way round.
 
 use std::net::IpAddr;
 
@@ -44,7 +45,7 @@ impl<'a> KeyClient<'a> {
         options: &Options,
     ) -> Result<Self, Error> {
         if group.is_unspecified() {
-            check_one_group(&options.endpoints)?;
+            check_endpoints_agree(&options.endpoints)?;
         }
         let mut failover = Failover::new(options);
         let mut key_client = Self {
@@ -87,7 +88,7 @@ impl<'a> KeyClient<'a> {
     ) -> Result<T, Error> {
         loop {
             self.find_serving_endpoint(what).await?;
-            self.check_same_group()?;
+            self.check_failover_keeps_group()?;
             let (mut kv, request) = (self.client.kv(), self.request(message.clone()));
             // `Client::answer` waits for the response, at most until the timeout.
             match self.client.answer(what, call(&mut kv, request)).await {
@@ -97,10 +98,10 @@ impl<'a> KeyClient<'a> {
         }
     }
 
-    /// Fails if the current endpoint may select another group than the first endpoint.
+    /// Fails after a failover if the current endpoint may select another group than the first endpoint.
     ///
-    /// The client cannot be sure, because only the nodes know their `--group-domain`.
-    fn check_same_group(&self) -> Result<(), Error> {
+    /// The client cannot be sure, because only the nodes know their `--group-domain`: the domain below which names select groups.
+    fn check_failover_keeps_group(&self) -> Result<(), Error> {
         match self.failover.tried() {
             [first, .., current]
                 if self.group.is_unspecified()
@@ -152,10 +153,10 @@ impl<'a> KeyClient<'a> {
     /// Connects and logs in to the next endpoint after `failure`. Fails if the error rules out a retry, or no endpoint remains.
     async fn fail_over(&mut self, mut failure: Error) -> Result<(), Error> {
         loop {
-            // If the host name has selected a group, later requests name that group explicitly. The next endpoint may be an IP
-            // address, which would select the default group.
+            // A response that the node lacks the group `orders` proves that the host name has selected that group. Later requests
+            // then name it explicitly, because the next endpoint may be an IP address, which would select the default group.
             if self.group.is_unspecified()
-                && let Some(group) = missing_group_of_host(&failure)
+                && let Some(group) = group_reported_missing(&failure)
             {
                 self.group = group;
             }
@@ -191,8 +192,8 @@ fn was_not_accepted(failure: &Error) -> bool {
     is_refusal || status.metadata().contains_key(ELSEWHERE)
 }
 
-/// Fails if the endpoints are known to select different groups.
-fn check_one_group(endpoints: &[String]) -> Result<(), Error> {
+/// Fails if the endpoints are known to select different groups. This check runs before any connection is opened.
+fn check_endpoints_agree(endpoints: &[String]) -> Result<(), Error> {
     // Each item is an endpoint and its group, or `None` for the default group. Host names outside the default group domain
     // are skipped, because the client cannot know which group they select.
     let mut endpoint_groups = endpoints.iter().filter_map(|endpoint| {
@@ -223,7 +224,7 @@ pub(crate) fn may_name_group(endpoint: &str) -> bool {
 }
 
 /// Returns the group that the endpoint's host name selects, if the node has responded that it lacks that group.
-fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
+fn group_reported_missing(failure: &Error) -> Option<GroupRef> {
     let Error::Status {
         endpoint, status, ..
     } = failure
@@ -231,7 +232,9 @@ fn missing_group_of_host(failure: &Error) -> Option<GroupRef> {
         return None;
     };
     let host = host(endpoint)?;
-    let group = group_in_domain(&host, host.split_once('.')?.1)?;
+    // The node's group domain is unknown, so everything after the first label is taken as that domain.
+    let (_, domain) = host.split_once('.')?;
+    let group = group_in_domain(&host, domain)?;
     status_message::reports_missing_group(status, &group).then_some(group)
 }
 

@@ -1,7 +1,7 @@
 //! Runs `log repair`, which lets a stopped node with a damaged log start again.
 //!
 //! The command *quarantines* the replicas that may have lost data: it marks them as lost, so that they must rejoin their groups.
-//! The node then starts with its other replicas intact.
+//! The node then starts with its other replicas intact. Without `--quarantine`, the command only reports the damage.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -28,8 +28,9 @@ struct Outcome {
     /// The directory with the copies of the damaged segments (the files of the log). `None` if nothing was changed.
     copies: Option<PathBuf>,
     /// The quarantined groups whose member list was lost too. The node cannot contact their members, so an operator must add the
-    /// node to these groups again. The field's name is part of the JSON output.
-    strangers: Vec<u32>,
+    /// node to these groups again.
+    #[serde(rename = "strangers")]
+    groups_without_members: Vec<u32>,
 }
 
 /// Reports the damage, and repairs the log if `--quarantine` is given.
@@ -42,7 +43,7 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
         None => Outcome {
             plan: plan_repair(dir).map_err(|error| Failure::node(WHAT, error))?,
             copies: None,
-            strangers: Vec::new(),
+            groups_without_members: Vec::new(),
         },
         Some(Quarantine(groups)) => quarantine(dir, groups)?,
     };
@@ -56,13 +57,13 @@ pub fn run(args: &RepairArgs) -> Result<(), Failure> {
 /// Repairs the log in `dir`, and quarantines this node's replicas of `groups`.
 fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
     let copies = new_copies_dir(dir)?;
-    let strangers = RefCell::new(Vec::new());
+    let groups_without_members = RefCell::new(Vec::new());
     // A description is the metadata that the log stores for a replica. `Description::lost` marks the replica as quarantined, and
     // keeps the membership of its last readable description.
     let quarantined_description = |group: GroupId, last_description: Option<&[u8]>| {
         let description = Description::lost(last_description);
         if description.membership.members.is_empty() {
-            strangers.borrow_mut().push(group.0);
+            groups_without_members.borrow_mut().push(group.0);
         }
         description.encode()
     };
@@ -73,7 +74,7 @@ fn quarantine(dir: &Path, groups: &BTreeSet<u32>) -> Result<Outcome, Failure> {
     Ok(Outcome {
         plan,
         copies: was_repaired.then_some(copies),
-        strangers: strangers.into_inner(),
+        groups_without_members: groups_without_members.into_inner(),
     })
 }
 
@@ -91,7 +92,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
     let Outcome {
         plan,
         copies,
-        strangers,
+        groups_without_members,
     } = outcome;
     if plan.problems.is_empty() {
         return "nothing to repair: the log has no damage that would stop a start".to_owned();
@@ -103,6 +104,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
         affected => format!("may have lost something: {}", groups(affected)),
     });
     lines.push(format!("whole: {}", groups(&plan.whole)));
+    // Copies exist only after a repair. The rest of the function explains how to start one.
     if let Some(copies) = copies {
         let files: Vec<_> = plan.segments.iter().map(|s| s.file_name()).collect();
         let copies = copies.display();
@@ -112,7 +114,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
              members, who must be a majority without this node, have taken it out and in again"
                 .to_owned(),
         );
-        for group in strangers {
+        for group in groups_without_members {
             lines.push(format!(
                 "group {group}: no member is known here; when the node runs: \
                  multiraft group add {group} --new THIS-NODE --endpoint A-MEMBER"

@@ -79,9 +79,9 @@ fn dump(args: &LogDumpArgs) -> Result<(), Failure> {
         return Err(Failure::Refused { what, message });
     }
     for stored in groups {
-        // Each item of `terms` has the first index, the last index and the term of consecutive entries.
-        let first = stored.terms.first().map(|run| run.0);
-        let last = stored.terms.last().map(|run| run.1);
+        // Each item of `terms` describes consecutive entries of one term.
+        let first = stored.terms.first().map(|&(first_index, _, _)| first_index);
+        let last = stored.terms.last().map(|&(_, last_index, _)| last_index);
         let mut next = args.from.map(Index).or(first).unwrap_or(Index(1));
         let Some(to) = args.to.map(Index).or(last) else {
             continue; // the group has no entries

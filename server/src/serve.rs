@@ -51,9 +51,11 @@ pub async fn run(flags: &Given) -> Result<(), Failure> {
     let log_dir = settings.config.log_dir();
     tokio::select! {
         () = signals.recv() => {}
-        // After a disk error, the process restarts itself once the disk works again. `probes` is the number of consecutive
-        // disk checks that had to succeed.
-        probes = restart::wait_for_failure_and_repair(&node, &log_dir) => return Err(restart::run(probes).into()),
+        // After a disk error, the process restarts itself once enough consecutive probes of the disk have succeeded.
+        required_probes = restart::wait_until_restart_is_due(&node, &log_dir) => {
+            // `exec_self` returns only if it fails.
+            return Err(restart::exec_self(required_probes).into());
+        }
         _ = async { tokio::join!(reloading, feed_watchdog(&node)) } => {}
     }
     stop(node).await

@@ -1,5 +1,8 @@
 //! The arguments of `multiraft certs`, which creates a cluster's CAs, and issues and revokes certificates.
 //!
+//! A node's certificate is issued for one node id, or for *seats*. A seat is a machine's permanent number. The machine gets a new
+//! node id with each new disk, and the certificate of its seat is valid for all those ids.
+//!
 //! The doc comments on the subcommands and flags are the text of `--help`.
 
 use std::path::PathBuf;
@@ -11,8 +14,6 @@ use multiraft_transport::credentials::SEAT_STRIDE;
 use super::parsers::{parse_file_name, parse_host_name};
 
 /// Upper bound for the seats in one certificate. A larger certificate would approach the size limit of a TLS handshake.
-///
-/// A *seat* is a number that identifies a machine permanently. The machine's node id changes whenever it gets a new disk.
 const MAX_SEATS: u32 = 1000;
 
 /// The subcommands of `multiraft certs`.

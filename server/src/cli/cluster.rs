@@ -4,9 +4,8 @@
 //! the directory has a record for it. The directory's planner places replicas, and replaces the replicas of *silent* nodes,
 //! which have stopped reporting. It does not move a *pinned* group.
 //!
-//! A *seat* is a machine's fixed number, under which each new disk gets a new node id. A *tenant* is the set of clients of one group.
-//!
-//! The doc comments on the subcommands and flags are the text of `--help`.
+//! The doc comments on the subcommands and flags are the text of `--help`. They use two more terms. A *seat* is a machine's permanent
+//! number, whereas its node id changes with each new disk. A *tenant* is the set of clients of one group.
 
 mod cluster_commands;
 mod plan;
@@ -19,7 +18,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use multiraft_proto::cluster::{AdoptRequest, InitRequest, UpdateClusterRequest};
 
-use self::cluster_commands::{adopt, confirm, init, set, update};
+use self::cluster_commands::{adopt, confirm, init, set, update_settings};
 use self::plan::PlanArgs;
 use self::recover::RecoverClusterArgs;
 use super::backup::cluster_restore::{self, RestoreClusterArgs};
@@ -155,18 +154,16 @@ impl ClusterSubcommand {
                 data_dir,
                 connection,
             } => {
+                // A setting whose flag is absent is sent as 0, which selects its default.
                 let request = InitRequest {
                     dead_after_millis: settings.dead_after.unwrap_or_default(),
                     default_voters: settings.voters.unwrap_or_default(),
                     is_dry_run: dry_run,
                     ..InitRequest::default()
                 };
-                init(
-                    request,
-                    data_dir.as_deref().filter(|_| waiting_seat),
-                    &connection,
-                )
-                .await
+                // `--data-dir` may come from the environment, so it counts only together with `--waiting-seat`.
+                let waiting_node_dir = data_dir.as_deref().filter(|_| waiting_seat);
+                init(request, waiting_node_dir, &connection).await
             }
             Self::Adopt {
                 addresses,
@@ -174,7 +171,10 @@ impl ClusterSubcommand {
                 connection,
             } => {
                 let request = AdoptRequest {
-                    raft_addresses: addresses.into_iter().map(|address| address.0).collect(),
+                    raft_addresses: addresses
+                        .into_iter()
+                        .map(|address| address.host_and_port)
+                        .collect(),
                     is_dry_run: dry_run,
                 };
                 adopt(request, &connection).await
@@ -193,10 +193,10 @@ impl ClusterSubcommand {
             Self::Version(connection) => version::version(&connection).await,
             Self::Plan(args) => plan::plan(args).await,
             Self::Pause(connection) => {
-                update("cluster pause", pause_request(true), &connection).await
+                update_settings("cluster pause", pause_request(true), &connection).await
             }
             Self::Resume(connection) => {
-                update("cluster resume", pause_request(false), &connection).await
+                update_settings("cluster resume", pause_request(false), &connection).await
             }
             Self::Confirm(connection) => confirm(&connection).await,
             Self::Set {

@@ -57,19 +57,21 @@ fn count_zones(directory: &Directory, ids: &[u32]) -> usize {
     nodes.map(|node| &node.zone).collect::<BTreeSet<_>>().len()
 }
 
-/// Returns the risks of changing a group's voters. `voters` is their new number. `destination` lists their new nodes, or is empty
-/// if the cluster chooses the nodes.
+/// Returns the risk of a change to a group's voters: that of fewer voters, or else that of fewer zones.
+///
+/// `destination` lists the voters' new nodes. It is empty if the cluster chooses the nodes, and the zones are then not checked.
 pub(super) async fn placement_risks(
     directory: &Directory,
     group: &GroupRef,
-    voters: usize,
+    new_voter_count: usize,
     destination: &[u32],
 ) -> Result<BTreeSet<String>, Failure> {
-    let (record, name) = (directory.group(group).await?.0, group.to_string());
+    let (record, _cluster_id) = directory.group(group).await?;
+    let name = group.to_string();
     let zones = |ids| count_zones(directory, ids);
     let zone_risk = reduction_risk(&name, "zones", zones(&record.nodes), zones(destination));
     let zone_risk = zone_risk.filter(|_| !destination.is_empty());
-    let voter_risk = reduction_risk(&name, "voters", record.voters as usize, voters);
+    let voter_risk = reduction_risk(&name, "voters", record.voters as usize, new_voter_count);
     Ok(voter_risk.or(zone_risk).into_iter().collect())
 }
 
@@ -116,7 +118,7 @@ pub(super) async fn zone_loss_risks(
     .into())
 }
 
-/// Returns a risk if the group tolerates fewer failures once `node` is not a voter.
+/// Returns a risk if the group tolerates fewer failures once `node` is not a voter. Removing the last voter yields no risk.
 pub(super) fn voter_loss_risk(group: &GroupStatus, node: u32) -> Option<String> {
     let name = group_label(group.group_id, &group.name);
     // The API calls a learner `Observer`. Every other role votes.
@@ -125,32 +127,33 @@ pub(super) fn voter_loss_risk(group: &GroupStatus, node: u32) -> Option<String> 
     reduction_risk(&name, "voters", voters.count(), remaining).filter(|_| remaining > 0)
 }
 
-/// Fetches the group's members through `client`, and passes them to [`voter_loss_risk`]. `node` defaults to the node that `client`
-/// is connected to.
+/// Returns the risk of removing or demoting `node`. Unlike [`voter_loss_risk`], this function fetches the group's members itself.
+/// `node` defaults to the node that `client` is connected to.
 ///
 /// An unknown group yields no risk, because the membership change itself reports that error.
 pub(super) async fn removal_risks(
     client: &Client,
-    group: u32,
+    group_id: u32,
     node: Option<u32>,
 ) -> BTreeSet<String> {
-    let status = client.status(&[group.into()]).await.unwrap_or_default();
+    let status = client.status(&[group_id.into()]).await.unwrap_or_default();
     let risk = |group| voter_loss_risk(group, node.unwrap_or(status.node_id));
     status.groups.iter().filter_map(risk).collect()
 }
 
-/// Returns a risk for each group that has a member on `nodes`, and has no quorum without those nodes. Nodes that are down or
-/// retired count as absent.
+/// Returns a risk for each group that has a member on `retiring_nodes`, and has no quorum without them. Nodes that are down or
+/// already retired do not count towards the quorum.
 pub(super) async fn retirement_risks(
     directory: &Directory,
-    nodes: &[u32],
+    retiring_nodes: &[u32],
 ) -> Result<BTreeSet<String>, Failure> {
-    let mut remaining = directory.peers();
-    remaining.retain(|peer| peer.connected && !nodes.contains(&peer.node_id));
+    let mut remaining_nodes = directory.peers();
+    remaining_nodes.retain(|peer| peer.connected && !retiring_nodes.contains(&peer.node_id));
     let mut groups = directory.list(ListGroupsRequest::default()).await?.groups;
     groups.retain(|group| {
-        let remaining_members = (remaining.iter()).filter(|it| group.nodes.contains(&it.node_id));
-        nodes.iter().any(|it| group.nodes.contains(it))
+        let remaining_members =
+            (remaining_nodes.iter()).filter(|it| group.nodes.contains(&it.node_id));
+        retiring_nodes.iter().any(|it| group.nodes.contains(it))
             && 2 * remaining_members.count() <= group.nodes.len()
     });
     let names = groups.iter().map(|it| group_label(it.group_id, &it.name));

@@ -1,36 +1,51 @@
 //! Makes the command line accept etcdctl's spellings for arguments that this program has under other names. `tree.rs` applies them.
 //!
-//! Each spelling is a hidden flag that sets the default value of the program's own argument, so no subcommand has to read the
-//! hidden flag.
+//! A spelling is a hidden flag. If the user gives it, it changes the default value of the program's own argument. The subcommands
+//! therefore never read the hidden flags.
 
 use clap::{Arg, ArgAction, Command};
 
 /// Adds etcdctl's spellings to the command and to all its subcommands.
 pub(super) fn with_etcdctl_spellings(mut command: Command) -> Command {
-    // A global `--json` gets no `--write-out`. clap copies a global flag into the subcommands, where its conditional default would
-    // refer to a hidden flag that does not exist there.
+    // `-w json` sets `--json`. A global `--json` is skipped: clap would copy it into the subcommands without the hidden flag, and
+    // its default would there depend on a flag that does not exist.
     if find_argument(&command, "json").is_some_and(|json| !json.is_global_set()) {
         let flag = hidden_choice("write-out", ["simple", "table", "json"]).short('w');
-        // `-w json` sets `--json`.
-        command = add_alias_flag(command, flag, "json", ("json", "true"));
+        let effect = Effect {
+            if_given_value: "json",
+            sets_argument: "json",
+            to_value: "true",
+        };
+        command = add_spelling(command, flag, effect);
     }
     // `--consistency` takes `l` for a linearizable read, or `s` for a serializable one.
     if find_argument(&command, "serializable").is_some() {
         let flag = hidden_choice("consistency", ["l", "s"]);
-        command = add_alias_flag(command, flag, "s", ("serializable", "true"));
+        let effect = Effect {
+            if_given_value: "s",
+            sets_argument: "serializable",
+            to_value: "true",
+        };
+        command = add_spelling(command, flag, effect);
     }
+    // `--from-key` sets the end of the range to a zero byte, which means no upper bound in etcd's API.
     if find_argument(&command, "end").is_some() && find_argument(&command, "prefix").is_some() {
         let flag = hidden_switch("from-key").conflicts_with("prefix");
-        command = add_alias_flag(command, flag, "true", ("end", "\0")); // in etcd's API, this end means no upper bound
+        let effect = Effect {
+            if_given_value: "true",
+            sets_argument: "end",
+            to_value: "\0",
+        };
+        command = add_spelling(command, flag, effect);
     }
     // `--learner` sets `--role observer`, which is this program's name for a learner.
     if command.get_name() == "add" && find_argument(&command, "role").is_some() {
-        command = add_alias_flag(
-            command,
-            hidden_switch("learner"),
-            "true",
-            ("role", "observer"),
-        );
+        let effect = Effect {
+            if_given_value: "true",
+            sets_argument: "role",
+            to_value: "observer",
+        };
+        command = add_spelling(command, hidden_switch("learner"), effect);
     }
     if command.get_name() == "get" && find_argument(&command, "key").is_some() {
         // `--print-value-only` does nothing, because `get` already prints only the value of a single key. It is rejected for a range.
@@ -56,7 +71,7 @@ fn hidden_choice<const N: usize>(name: &'static str, values: [&'static str; N]) 
     Arg::new(name).long(name).hide(true).value_parser(values)
 }
 
-/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`add_alias_flag`] compares the value as it was
+/// Returns a hidden boolean flag. It accepts only `true` and `false`, because [`add_spelling`] compares the value as it was
 /// typed.
 fn hidden_switch(name: &'static str) -> Arg {
     let flag = Arg::new(name).long(name).hide(true);
@@ -65,23 +80,28 @@ fn hidden_switch(name: &'static str) -> Arg {
         .require_equals(true)
 }
 
-/// Adds `flag` to the command. If the user gives it the value `trigger_value`, the argument with the id `target_id` defaults to
-/// `value`.
-fn add_alias_flag(
-    command: Command,
-    flag: Arg,
-    trigger_value: &'static str,
-    (target_id, value): (&'static str, &'static str),
-) -> Command {
+/// What a hidden flag does to one of the program's own arguments.
+#[derive(Clone, Copy)]
+struct Effect {
+    /// The value of the hidden flag that triggers the effect.
+    if_given_value: &'static str,
+    /// The id of the program's own argument.
+    sets_argument: &'static str,
+    /// The default value that this argument then gets.
+    to_value: &'static str,
+}
+
+/// Adds the hidden `flag` to the command. The flag conflicts with the argument that it sets.
+fn add_spelling(command: Command, flag: Arg, effect: Effect) -> Command {
     let id = flag.get_id().clone();
     let command = command.mut_args(|argument| {
-        if argument.get_id() == target_id {
-            argument.default_value_if(id.clone(), trigger_value, value)
+        if argument.get_id() == effect.sets_argument {
+            argument.default_value_if(id.clone(), effect.if_given_value, effect.to_value)
         } else {
             argument
         }
     });
-    command.arg(flag.conflicts_with(target_id))
+    command.arg(flag.conflicts_with(effect.sets_argument))
 }
 
 #[cfg(test)]

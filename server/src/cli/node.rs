@@ -10,7 +10,7 @@ pub(crate) mod watch;
 use clap::Subcommand;
 use multiraft_proto::cluster::node_record::Wish;
 
-use self::node_args::{Decommission, MaintainArgs, NodeArgument, NodeList, NodeModeArgs};
+use self::node_args::{Decommission, MaintainArgs, NodeList, NodeModeArgs, PositionalNode};
 use self::node_commands::set_mode;
 use self::watch::Watch;
 use super::{ConnectionArgs, DrainArgs, Failure, NodeStatusArgs, status_commands};
@@ -36,7 +36,7 @@ pub(crate) enum NodeSubcommand {
     /// Transfer the leadership of all groups away from a node, for maintenance.
     Drain {
         #[command(flatten)]
-        argument: NodeArgument,
+        positional: PositionalNode,
         #[command(flatten)]
         args: DrainArgs,
     },
@@ -63,9 +63,12 @@ impl NodeSubcommand {
             Self::List(connection) => node_commands::list(&connection).await,
             Self::Status { nodes, args } => status_commands::nodes(args, &nodes.ids()).await,
             Self::Watch(args) => watch::watch(args).await,
-            Self::Drain { argument, mut args } => {
-                // The positional node id takes precedence over `--node`.
-                args.node.id = argument.or(args.node.id);
+            Self::Drain {
+                positional,
+                mut args,
+            } => {
+                // `drain` reads only `--node`, so a positional node id is stored there.
+                args.node.id = positional.or_flag(args.node.id);
                 node_commands::drain(args).await
             }
             Self::Maintain(args) => {

@@ -1,4 +1,13 @@
 //! Prints text, values and protobuf messages (as JSON) to standard output, and notes to standard error.
+//!
+//! Prose is wrapped to the width of a terminal, and data is never wrapped.
+//!
+//! | Output | Prose | Data |
+//! |---|---|---|
+//! | Text on standard output | `print_message` | `print_line` |
+//! | Text on standard error | `print_note` | `print_unwrapped_note` |
+//! | Text, or a protobuf message with `--json` | `print_response` | `print_data` |
+//! | Text, or any JSON value with `--json` | `print_json_or_text` | |
 
 use std::io::{self, IsTerminal, Write as _};
 
@@ -35,7 +44,7 @@ pub(super) fn print_unwrapped_note(text: &str) {
     writeln!(io::stderr(), "{text}").ok();
 }
 
-/// Prints a value. A file or a pipe gets exactly its bytes, and a terminal gets a readable line.
+/// Prints the value of a key. A file or a pipe gets exactly its bytes, and a terminal gets a readable line.
 pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     let mut stdout = io::stdout().lock();
     if stdout.is_terminal() {
@@ -46,25 +55,30 @@ pub(super) fn print_value(value: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prints the response as JSON if `json` is set. Otherwise prints `text`, wrapped for a terminal. `what` names the command in
+/// Prints the response as JSON if `is_json` is set. Otherwise prints `text`, wrapped for a terminal. `what` names the command in
 /// error messages.
 pub(super) fn print_response<M: Message + Name>(
     what: &'static str,
-    json: bool,
+    is_json: bool,
     response: &M,
     text: &str,
 ) -> Result<(), Failure> {
-    print_data(what, json, response, &wrap::for_stream(&io::stdout(), text))
+    print_data(
+        what,
+        is_json,
+        response,
+        &wrap::for_stream(&io::stdout(), text),
+    )
 }
 
-/// Prints the response as JSON if `json` is set. Otherwise prints `text` without wrapping it.
+/// Prints the response as JSON if `is_json` is set. Otherwise prints `text` without wrapping it.
 pub(super) fn print_data<M: Message + Name>(
     what: &'static str,
-    json: bool,
+    is_json: bool,
     response: &M,
     text: &str,
 ) -> Result<(), Failure> {
-    if json {
+    if is_json {
         print_line(&json_line(what, response)?)
     } else {
         print_line(text)
@@ -97,7 +111,7 @@ pub fn printable(bytes: &[u8]) -> String {
     }
 }
 
-/// Prints `json` if `is_json` is set, and otherwise `text`.
+/// Prints `json` if `is_json` is set. Otherwise prints `text`, wrapped for a terminal.
 pub(super) fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
     if is_json {
         print_line(&json.to_string())

@@ -76,15 +76,18 @@ pub(super) fn parse_voters(text: &str) -> Result<u32, &'static str> {
         .ok_or("write 1, 3 or 5")
 }
 
-/// An address in the form `HOST:PORT`.
+/// An address that `parse_address` has validated.
 #[derive(Debug, Clone)]
-pub(crate) struct Address(pub String);
+pub(crate) struct Address {
+    pub host_and_port: String,
+}
 
 /// Parses `HOST:PORT`. An IPv6 address is returned in brackets.
 pub(super) fn parse_address(text: &str) -> Result<Address, String> {
-    match parse_host(text)? {
-        (host, Some(port)) if host.contains(':') => Ok(Address(format!("[{host}]:{port}"))),
-        (host, Some(port)) => Ok(Address(format!("{host}:{port}"))),
-        (_, None) => Err("the port is missing: write HOST:PORT".to_owned()),
-    }
+    let host_and_port = match parse_host(text)? {
+        (host, Some(port)) if host.contains(':') => format!("[{host}]:{port}"),
+        (host, Some(port)) => format!("{host}:{port}"),
+        (_, None) => return Err("the port is missing: write HOST:PORT".to_owned()),
+    };
+    Ok(Address { host_and_port })
 }

@@ -33,7 +33,10 @@ pub(super) fn print_warnings(warnings: &[String]) {
 }
 
 /// Formats each group with `line`, and joins the results with newlines.
-pub(super) fn lines(groups: &[GroupRecord], line: impl Fn(&GroupRecord) -> String) -> String {
+pub(super) fn line_per_group(
+    groups: &[GroupRecord],
+    line: impl Fn(&GroupRecord) -> String,
+) -> String {
     groups.iter().map(line).collect::<Vec<_>>().join("\n")
 }
 
@@ -47,7 +50,7 @@ pub(super) fn placement_text(group: &GroupRecord) -> String {
 }
 
 /// Returns a text for each limit and label that is set in the group's own record. The group's dedicated port is not included.
-pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
+pub(super) fn setting_texts(group: &GroupRecord) -> Vec<String> {
     let policy = group.policy.unwrap_or_default();
     let quota = policy.quota_bytes.map(|bytes| match bytes {
         0 => "no quota".to_owned(),
@@ -61,7 +64,7 @@ pub(super) fn settings(group: &GroupRecord) -> Vec<String> {
         Retention::RetentionMillis(0) | Retention::RetentionRevisions(0) => {
             "all history".to_owned()
         }
-        Retention::RetentionMillis(millis) => format!("retention {}", time_text(millis)),
+        Retention::RetentionMillis(millis) => format!("retention {}", duration_text(millis)),
         Retention::RetentionRevisions(count) => format!("retention {count} revisions"),
     });
     let labels = group
@@ -90,8 +93,10 @@ pub(super) fn mode_text(node: &NodeRecord) -> String {
     }
 }
 
-/// Formats a replica move with its source node, destination node and reason, as in `3 to 4 (heal)`. Node id 0 means that the move
-/// has no source, or no destination.
+/// Formats a replica move with its source node, destination node and reason, as in `3 to 4 (heal)`.
+///
+/// Node id 0 means none. A move without a source only adds a replica, and a move without a destination only removes one. With
+/// neither, the group needs a further voter and no node is chosen for it.
 pub(super) fn move_text(replica_move: Option<Move>) -> String {
     let replica_move = replica_move.unwrap_or_default();
     let nodes = match (replica_move.from, replica_move.to) {
@@ -132,7 +137,7 @@ pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a duration in the syntax of flags, as in `1h30m`.
-pub(super) fn time_text(millis: u64) -> String {
+pub(super) fn duration_text(millis: u64) -> String {
     if millis == 0 {
         return "0s".to_owned();
     }
@@ -147,20 +152,19 @@ pub(super) fn time_text(millis: u64) -> String {
 
 /// Formats the time that remains until a Unix time in milliseconds.
 ///
-/// The result is rounded up to whole seconds. From 59 minutes (3540 seconds) on, it is rounded up to whole minutes.
+/// The result is rounded up to whole seconds. From 59 minutes on, it is rounded up to whole minutes.
 pub(super) fn time_until(end_millis: u64) -> String {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let seconds = Duration::from_millis(end_millis)
         .saturating_sub(now)
         .as_secs()
         + 1;
-    time_text(
-        1000 * if seconds < 3540 {
-            seconds
-        } else {
-            seconds.next_multiple_of(60)
-        },
-    )
+    let rounded_seconds = if seconds < 59 * 60 {
+        seconds
+    } else {
+        seconds.next_multiple_of(60)
+    };
+    duration_text(1000 * rounded_seconds)
 }
 
 /// Formats a list of nodes, as in `node 1, node 2`.

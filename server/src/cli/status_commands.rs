@@ -5,13 +5,13 @@ use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::{Client, Error, GroupRef};
 
 use super::output::{json_line, print_line, print_message};
-use super::status_table::{group_table, node_table};
+use super::status_table::{node_table, replica_table};
 use super::{ConnectionArgs, Failure, GroupStatusArgs, NodeStatusArgs};
 
 /// Shows the nodes with these ids. If `ids` is empty, shows the nodes that `--endpoint` names.
 pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failure> {
     if ids.is_empty() {
-        return show(&args.connection, &[], node_table).await;
+        return show_endpoints(&args.connection, &[], node_table).await;
     }
     let options = args.connection.options();
     let fetch_status = async |id: &u32| {
@@ -20,23 +20,27 @@ pub(super) async fn nodes(args: NodeStatusArgs, ids: &[u32]) -> Result<(), Failu
             .status(&[])
             .await
     };
-    show_each(&args.connection, ids, fetch_status, node_table).await
+    fetch_and_print(&args.connection, ids, fetch_status, node_table).await
 }
 
-/// Shows the groups' replicas on all nodes that the cluster's metadata group (the `Directory`) lists. Shows only the replicas on
-/// the endpoints if the cluster has no metadata group, or if the query through that group fails or returns no status.
+/// Shows the groups' replicas on all nodes that the directory (the cluster's metadata group) lists.
+///
+/// The fallback is to show only the replicas on the endpoints. It applies without a directory, and if the query through the
+/// directory fails or returns no status.
 pub(super) async fn groups(args: GroupStatusArgs) -> Result<(), Failure> {
     if let Some(directory) = Directory::if_any("status", &args.connection.options()).await
         && let Ok(statuses) = directory.statuses(&args.groups).await
         && !statuses.is_empty()
     {
-        return print(&args.connection, &statuses, group_table);
+        return print_statuses(&args.connection, &statuses, replica_table);
     }
-    show(&args.connection, &args.groups, group_table).await
+    show_endpoints(&args.connection, &args.groups, replica_table).await
 }
 
 /// Requests the status of every endpoint, and prints the responses. Fails afterwards if any request has failed.
-pub(super) async fn show(
+///
+/// An empty `groups` selects all groups.
+pub(super) async fn show_endpoints(
     args: &ConnectionArgs,
     groups: &[GroupRef],
     render_table: fn(&[StatusResponse]) -> String,
@@ -44,7 +48,7 @@ pub(super) async fn show(
     show_adjusted(args, groups, |status| status, render_table).await
 }
 
-/// Works like [`show`], and passes each response through `adjust_status` before printing it.
+/// Works like [`show_endpoints`], and passes each response through `adjust_status` before printing it.
 pub(super) async fn show_adjusted(
     args: &ConnectionArgs,
     groups: &[GroupRef],
@@ -55,11 +59,13 @@ pub(super) async fn show_adjusted(
         let client = Client::connect(endpoint, &args.options()).await?;
         client.status(groups).await.map(adjust_status)
     };
-    show_each(args, &args.endpoint, fetch_status, render_table).await
+    fetch_and_print(args, &args.endpoint, fetch_status, render_table).await
 }
 
-/// Fetches and prints the status of each node. The last failure is returned, and earlier ones are printed here.
-async fn show_each<N>(
+/// Fetches and prints the status of each node. `N` is a node id or an endpoint.
+///
+/// The last failure is returned, so that it sets the exit code and the caller reports it. Earlier failures are reported here.
+async fn fetch_and_print<N>(
     args: &ConnectionArgs,
     nodes: &[N],
     fetch_status: impl AsyncFn(&N) -> Result<StatusResponse, Error>,
@@ -77,11 +83,11 @@ async fn show_each<N>(
             }
         }
     }
-    print(args, &responses, render_table)?;
+    print_statuses(args, &responses, render_table)?;
     last_failure.map_or(Ok(()), Err)
 }
 
-fn print(
+fn print_statuses(
     args: &ConnectionArgs,
     responses: &[StatusResponse],
     render_table: fn(&[StatusResponse]) -> String,

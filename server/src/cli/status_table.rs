@@ -1,4 +1,6 @@
 //! Renders the status of nodes and groups as tables, for `node status`, `group status`, `group list` and `multiraft dev`.
+//!
+//! Despite its name, a `GroupStatus` describes one replica: it is the state of a group on the node that has reported it.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +18,7 @@ pub(super) const NO_GROUPS: &str =
     "there are no groups here: start one with `multiraft group create`";
 /// The columns of `group list` that a narrow terminal may hide, in that order. The leader is always shown, because a missing
 /// leader reveals an outage.
-pub(super) const OPTIONAL_IN_LIST: [&str; 3] = ["policy", "port", "members"];
+pub(super) const OPTIONAL_LIST_COLUMNS: [&str; 3] = ["policy", "port", "members"];
 
 /// Renders a table with a row for each node: its state, addresses, groups, connected peers and disk usage.
 pub fn node_table(nodes: &[StatusResponse]) -> String {
@@ -69,51 +71,51 @@ fn state_text(condition: NodeCondition) -> &'static str {
 /// Returns the most up-to-date replica of each group, by group id.
 pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupStatus> {
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
-    for group in nodes.iter().flat_map(|node| &node.groups) {
-        let newest_so_far = newest.entry(group.group_id).or_insert(group);
-        // A higher term wins. Within a term, the replica with more information about the group wins.
-        let rank = |group: &GroupStatus| {
+    for replica in nodes.iter().flat_map(|node| &node.groups) {
+        let newest_so_far = newest.entry(replica.group_id).or_insert(replica);
+        // A higher term wins. Within a term, a replica wins if it knows the leader, then if it knows the name, and then by size.
+        let rank = |replica: &GroupStatus| {
             (
-                group.term,
-                group.leader_id != 0,
-                !group.name.is_empty(),
-                group.size_bytes,
+                replica.term,
+                replica.leader_id != 0,
+                !replica.name.is_empty(),
+                replica.size_bytes,
             )
         };
-        if rank(group) > rank(newest_so_far) {
-            *newest_so_far = group;
+        if rank(replica) > rank(newest_so_far) {
+            *newest_so_far = replica;
         }
     }
     newest
 }
 
-/// Renders a table with a row for each group: its name, members, leader, port and size.
-pub(super) fn list_table(nodes: &[StatusResponse]) -> String {
+/// Renders the table of `group list`, with a row for each group: its name, members, leader, port and size.
+pub(super) fn group_list_table(nodes: &[StatusResponse]) -> String {
     let newest = newest_replicas(nodes);
     if newest.is_empty() {
         return NO_GROUPS.to_owned();
     }
-    let has_ports = newest.values().any(|group| group.port != 0);
+    let has_ports = newest.values().any(|replica| replica.port != 0);
     let header = ["group", "name", "members", "leader", "port"];
     // The last column of `header` is omitted if no group has a port.
     let columns = if has_ports { 5 } else { 4 };
     let mut table = table(&[&header[..columns], &["size", "quota"]].concat());
-    for (id, group) in newest {
-        let port = Some(group.port).filter(|port| *port != 0);
+    for (id, replica) in newest {
+        let port = Some(replica.port).filter(|port| *port != 0);
         let row = [
             id.to_string(),
-            escape(group.name.as_bytes()),
-            members_text(&group.members),
-            leader_text(group),
+            escape(replica.name.as_bytes()),
+            members_text(&replica.members),
+            leader_text(replica),
             port.map(|port| port.to_string()).unwrap_or_default(),
         ];
-        table.add_row(row.into_iter().take(columns).chain(usage(group)));
+        table.add_row(row.into_iter().take(columns).chain(size_and_quota(replica)));
     }
-    fitted(table, &OPTIONAL_IN_LIST)
+    fitted(table, &OPTIONAL_LIST_COLUMNS)
 }
 
-/// Renders a table with a row for each replica, sorted by group and then by node.
-pub(super) fn group_table(nodes: &[StatusResponse]) -> String {
+/// Renders the table of `group status`, with a row for each replica, sorted by group and then by node.
+pub(super) fn replica_table(nodes: &[StatusResponse]) -> String {
     if nodes.iter().all(|node| node.groups.is_empty()) {
         return NO_GROUPS.to_owned();
     }
@@ -151,25 +153,25 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
     ]);
     let mut replicas: Vec<(u32, &GroupStatus)> = nodes
         .iter()
-        .flat_map(|node| node.groups.iter().map(|group| (node.node_id, group)))
+        .flat_map(|node| node.groups.iter().map(|replica| (node.node_id, replica)))
         .collect();
-    replicas.sort_by_key(|(node, group)| (group.group_id, *node));
-    for (node, group) in replicas {
-        let [size, quota] = usage(group);
+    replicas.sort_by_key(|(node, replica)| (replica.group_id, *node));
+    for (node, replica) in replicas {
+        let [size, quota] = size_and_quota(replica);
         table.add_row([
-            group.group_id.to_string(),
-            escape(group.name.as_bytes()),
+            replica.group_id.to_string(),
+            escape(replica.name.as_bytes()),
             node.to_string(),
-            role_text(group),
-            leader_text(group),
-            group.term.to_string(),
-            group.commit_index.to_string(),
-            group.applied_index.to_string(),
-            behind_text(group),
-            log_text(group),
-            HumanBytes(group.log_bytes).to_string(),
-            number_or_none(group.snapshot_index),
-            members_text(&group.members),
+            role_text(replica),
+            leader_text(replica),
+            replica.term.to_string(),
+            replica.commit_index.to_string(),
+            replica.applied_index.to_string(),
+            behind_text(replica),
+            log_text(replica),
+            HumanBytes(replica.log_bytes).to_string(),
+            number_or_none(replica.snapshot_index),
+            members_text(&replica.members),
             size,
             quota,
         ]);
@@ -177,16 +179,16 @@ pub(super) fn replica_rows(nodes: &[StatusResponse]) -> Table {
     table
 }
 
-/// Renders a table with a row for each group from 1 to `groups`: its members, leader, term and commit index.
+/// Renders the table of `multiraft dev`, with a row for each group from 1 to `groups`: its members, leader, term and commit index.
 pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
     let mut table = table(&["group", "members", "leader", "term", "committed"]);
     for id in 1..=groups {
         let replicas = nodes.iter().flat_map(|node| &node.groups);
-        let replicas: Vec<_> = replicas.filter(|group| group.group_id == id).collect();
-        let Some(newest) = replicas.iter().max_by_key(|group| group.term) else {
+        let replicas: Vec<_> = replicas.filter(|replica| replica.group_id == id).collect();
+        let Some(newest) = replicas.iter().max_by_key(|replica| replica.term) else {
             continue;
         };
-        let committed = replicas.iter().map(|group| group.commit_index).max();
+        let committed = replicas.iter().map(|replica| replica.commit_index).max();
         table.add_row([
             id.to_string(),
             members_text(&newest.members),
@@ -200,17 +202,19 @@ pub fn summary_table(nodes: &[StatusResponse], groups: u32) -> String {
 
 /// Returns the cells for the size and the quota. Both are empty for a witness (a member without data) or a node of an older
 /// release, which report neither.
-pub(super) fn usage(group: &GroupStatus) -> [String; 2] {
-    let size = group.size_bytes.map(|bytes| HumanBytes(bytes).to_string());
-    let quota = group.quota_bytes.map(|bytes| match bytes {
+pub(super) fn size_and_quota(replica: &GroupStatus) -> [String; 2] {
+    let size = replica
+        .size_bytes
+        .map(|bytes| HumanBytes(bytes).to_string());
+    let quota = replica.quota_bytes.map(|bytes| match bytes {
         0 => "none".to_owned(),
         bytes => HumanBytes(bytes).to_string(),
     });
     [size, quota].map(Option::unwrap_or_default)
 }
 
-pub(super) fn leader_text(group: &GroupStatus) -> String {
-    number_or_none(group.leader_id.into())
+pub(super) fn leader_text(replica: &GroupStatus) -> String {
+    number_or_none(replica.leader_id.into())
 }
 
 fn number_or_none(number: u64) -> String {
@@ -221,10 +225,10 @@ fn number_or_none(number: u64) -> String {
 }
 
 /// Returns the name of the replica's role. An unknown role from a newer node is shown as its number.
-pub(super) fn role_text(group: &GroupStatus) -> String {
-    match Role::try_from(group.role) {
+pub(super) fn role_text(replica: &GroupStatus) -> String {
+    match Role::try_from(replica.role) {
         Ok(role) => role.as_str_name().to_ascii_lowercase().replace('_', "-"),
-        Err(_) => group.role.to_string(),
+        Err(_) => replica.role.to_string(),
     }
 }
 
@@ -253,11 +257,11 @@ fn free_space(log: &LogStatus) -> String {
 }
 
 /// Formats the column "behind": the replica's failure if any, its unapplied entries, and for a leader its lagging followers.
-fn behind_text(group: &GroupStatus) -> String {
-    let failure = (!group.failure.is_empty()).then(|| escape(group.failure.as_bytes()));
-    let unapplied = group.commit_index.saturating_sub(group.applied_index);
+fn behind_text(replica: &GroupStatus) -> String {
+    let failure = (!replica.failure.is_empty()).then(|| escape(replica.failure.as_bytes()));
+    let unapplied = replica.commit_index.saturating_sub(replica.applied_index);
     let apply_lag = (unapplied > 0).then(|| format!("{unapplied} to apply"));
-    let followers = group.followers.iter().filter_map(|follower| {
+    let followers = replica.followers.iter().filter_map(|follower| {
         let node = follower.node_id;
         match follower.state() {
             State::Snapshot => Some(format!("{node}: snapshot")),
@@ -274,11 +278,11 @@ fn behind_text(group: &GroupStatus) -> String {
 }
 
 /// Formats the range of indexes in the replica's log.
-fn log_text(group: &GroupStatus) -> String {
-    if group.last_index < group.first_index {
+fn log_text(replica: &GroupStatus) -> String {
+    if replica.last_index < replica.first_index {
         return "empty".to_owned();
     }
-    format!("{} to {}", group.first_index, group.last_index)
+    format!("{} to {}", replica.first_index, replica.last_index)
 }
 
 #[cfg(test)]

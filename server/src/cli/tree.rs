@@ -102,8 +102,8 @@ impl Tree {
     async fn run(self) -> Result<(), Failure> {
         match self {
             Self::Dev(args) => {
-                // `OFF` is the default level of the audit log.
-                let _logging = start_logging(&args.logging, LevelFilter::OFF)?;
+                let default_audit_level = LevelFilter::OFF;
+                let _logging = start_logging(&args.logging, default_audit_level)?;
                 dev::run(*args).await
             }
             Self::Serve(serve_flags) => serve::run(&serve_flags).await,
@@ -124,7 +124,8 @@ impl Tree {
     }
 }
 
-/// Returns the complete command line, with the hidden aliases and etcdctl's spellings.
+/// Returns the complete command line. It adds etcdctl's spellings of flags, and the hidden aliases, which are the subcommands of
+/// earlier releases. `with_usual_spellings` gives the aliases the same flag syntax as the other subcommands.
 ///
 /// The aliases are not part of [`Tree`], because completion scripts would offer them although they are hidden.
 pub(crate) fn with_aliases() -> clap::Command {

@@ -14,7 +14,7 @@ use crate::cli::group::{
     BumpArgs, CreateFlags, DeleteFlags, ForceArgs, GroupSubcommand, ListFlags, ReplaceArgs,
 };
 use crate::cli::node::NodeSubcommand;
-use crate::cli::node::node_args::{Decommission, NodeArgument, NodeList, NodeModeArgs};
+use crate::cli::node::node_args::{Decommission, NodeList, NodeModeArgs, PositionalNode};
 use crate::cli::node::watch::{Watch, kind_parser, parse_since};
 use crate::cli::{
     AddArgs, BenchArgs, CertsArgs, ConfigCommand, ConnectionArgs, CreateArgs, DeleteArgs, DevArgs,
@@ -214,21 +214,21 @@ fn group_subcommand(command: GroupCommand) -> GroupSubcommand {
 }
 
 fn node_subcommand(command: NodeCommand) -> NodeSubcommand {
-    let argument = NodeArgument::default();
+    let positional = PositionalNode::default();
     match command {
         NodeCommand::Status(args) => NodeSubcommand::Status {
             nodes: NodeList::default(),
             args,
         },
         NodeCommand::Watch(args) => NodeSubcommand::Watch(Watch {
-            argument,
+            positional,
             id: None,
             groups: args.groups.into_iter().map(Into::into).collect(),
             kinds: args.kinds,
             since: args.since,
             connection: args.connection,
         }),
-        NodeCommand::Drain(args) => NodeSubcommand::Drain { argument, args },
+        NodeCommand::Drain(args) => NodeSubcommand::Drain { positional, args },
         NodeCommand::Decommission(args) => NodeSubcommand::Decommission(Decommission {
             node: NodeModeArgs::new(args.node, args.connection),
             wait: WaitArgs::default(),

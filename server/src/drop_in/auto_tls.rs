@@ -1,4 +1,7 @@
 //! Creates the self-signed certificates with which `multiraft etcd` implements etcd's flags `--auto-tls` and `--peer-auto-tls`.
+//!
+//! A certificate is generated at a staging path, and then moved to the path that etcd uses. Release 0.1.2 of multiraft left it at
+//! the staging path. A complete pair that is found there is therefore reused.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,10 +14,10 @@ use crate::cli::Failure;
 /// A certificate that the node creates for itself.
 #[derive(Debug)]
 pub(super) struct SelfSigned {
+    /// The final paths of the certificate and its key.
     pub files: CertificateFiles,
-    /// The path at which the certificate is generated. It is then moved to the path that etcd uses, which is in `files`.
-    /// Release 0.1.2 of multiraft did not move it, so a certificate from that release may still be here.
-    source: PathBuf,
+    /// The staging path of the certificate. The key is beside it, with the extension `key`.
+    staged_certificate: PathBuf,
     hosts: Vec<String>,
     days: u16,
 }
@@ -40,10 +43,10 @@ impl SelfSigned {
             crl: None,
         };
         let days = years.saturating_mul(365);
-        let source = dir.join(format!("{}.pem", flag.trim_start_matches('-')));
+        let staged_certificate = dir.join(format!("{}.pem", flag.trim_start_matches('-')));
         Self {
             files,
-            source,
+            staged_certificate,
             hosts,
             days,
         }
@@ -56,29 +59,30 @@ impl SelfSigned {
         if has_content(certificate) && has_content(key) {
             return Ok(());
         }
-        let source_key = self.source.with_extension("key");
-        // A complete pair at `source` is reused. Release 0.1.2 kept its certificate and key there.
-        let has_legacy_files = has_content(&self.source) && has_content(&source_key);
-        if !has_legacy_files {
-            for leftover in [&self.source, &source_key] {
-                fs::remove_file(leftover).ok(); // left by an interrupted start; `self_sign` reports a file that remains
+        let staged_key = self.staged_certificate.with_extension("key");
+        let reuses_staged_pair = has_content(&self.staged_certificate) && has_content(&staged_key);
+        if !reuses_staged_pair {
+            // An interrupted start may have left half a pair. If its removal fails, `self_sign` reports the file.
+            for leftover in [&self.staged_certificate, &staged_key] {
+                fs::remove_file(leftover).ok();
             }
-            certs::self_sign(&self.source, &self.hosts, self.days)?;
+            certs::self_sign(&self.staged_certificate, &self.hosts, self.days)?;
         }
         let dir = key.parent().unwrap_or(key);
         multiraft_logdb::create_private_dir(dir)
             .map_err(|error| Failure::node(super::NAME, error))?;
         fs::remove_file(certificate).ok(); // a crash must not leave the old certificate beside the new key
         let install = |from: &Path, to: &Path| {
-            if !has_legacy_files {
+            if !reuses_staged_pair {
                 return fs::rename(from, to);
             }
-            // The files of release 0.1.2 are linked or copied, and not moved. A node that is rolled back to that release then finds
-            // the same certificate, and so do clients that use the old path.
+            // A reused pair is linked or copied, and not moved. A node that is rolled back to release 0.1.2 then finds the same
+            // certificate, and so do clients that use the old path.
             fs::remove_file(to).ok();
             fs::hard_link(from, to).or_else(|_| fs::copy(from, to).map(drop))
         };
-        let installed = install(&source_key, key).and_then(|()| install(&self.source, certificate));
+        let installed =
+            install(&staged_key, key).and_then(|()| install(&self.staged_certificate, certificate));
         installed.map_err(|error| super::refused(format!("{}: {error}", dir.display())))
     }
 }

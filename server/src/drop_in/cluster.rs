@@ -2,6 +2,9 @@
 //!
 //! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members get the ids 1, 2,
 //! 3, … in the order of their sorted peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
+//!
+//! A group's membership records an *incarnation* for each member that has run: the random id of that member's data directory. A
+//! member that has an incarnation must not start again with an empty data directory.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,9 +31,9 @@ const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// The cluster as etcd's `--initial-*` flags describe it.
 #[derive(Debug, Clone)]
 pub(super) struct InitialCluster {
-    /// This member's peer URLs. They are also one item of `members`.
-    own: Vec<Url>,
-    /// This member's advertised peer URLs, if a flag gives them. They differ from `own` after `etcdctl member update`.
+    /// This member's item of `members`: the peer URLs by which the initial membership identifies it. The list is never empty.
+    own_urls: Vec<Url>,
+    /// The value of `--initial-advertise-peer-urls`, which may be empty. It differs from `own_urls` after `etcdctl member update`.
     pub advertised: Vec<Url>,
     /// The sorted peer URLs of each member. The Raft membership stores only a member's first URL.
     members: Vec<Vec<Url>>,
@@ -46,7 +49,7 @@ pub(super) struct InitialCluster {
 #[derive(Debug)]
 pub(super) struct StartPlan {
     pub identity: Identity,
-    /// How the member gets its group: by bootstrapping (`Entry::Found`, from "to found"), joining, importing or restoring.
+    /// How the member enters its group: by founding (`Entry::Found`), joining, importing or restoring it.
     pub entry: Entry,
 }
 
@@ -72,7 +75,7 @@ impl InitialCluster {
             listeners.to_vec(),
         ];
         let is_usable = |urls: &Vec<Url>| !urls.is_empty() && urls.iter().all(|url| url.port != 0);
-        let own = url_sources
+        let own_urls = url_sources
             .into_iter()
             .find(is_usable)
             .unwrap_or_else(|| vec![Url::local(PEER_PORT)]);
@@ -82,7 +85,7 @@ impl InitialCluster {
             _ => Err("write new or existing"),
         })?;
         let mut cluster = Self {
-            own: Vec::new(),
+            own_urls: Vec::new(),
             advertised,
             members: Vec::new(),
             token: flags
@@ -92,34 +95,35 @@ impl InitialCluster {
             joins_existing: joins_existing.unwrap_or(false),
             flag_error,
         };
-        cluster.set_members(own, urls_by_name.into_values().collect());
+        cluster.set_members(own_urls, urls_by_name.into_values().collect());
         Ok(cluster)
     }
 
     /// Stores the members sorted, so that every member computes the same order. Among the URLs of one member, those that other
     /// hosts can reach come first.
-    fn set_members(&mut self, own: Vec<Url>, others: Vec<Vec<Url>>) {
+    fn set_members(&mut self, own_urls: Vec<Url>, others: Vec<Vec<Url>>) {
         fn sorted(mut urls: Vec<Url>) -> Vec<Url> {
             urls.sort_by_cached_key(|url| (url.is_unix(), is_local(&url.host), url.clone()));
             urls
         }
-        self.own = sorted(own);
+        self.own_urls = sorted(own_urls);
         self.members = others
             .into_iter()
             .map(sorted)
-            .chain([self.own.clone()])
+            .chain([self.own_urls.clone()])
             .collect();
         self.members.sort();
     }
 
-    /// Returns the peer URL that this member announces to the others. That is the first URL in `own`, unless `advertised` is given
-    /// and lacks it. In that case it is the first advertised URL.
-    pub(super) fn announced(&self) -> &Url {
+    /// Returns the one peer URL that this member gives the others as its Raft address.
+    ///
+    /// That is normally the first of `own_urls`. If `advertised` has only other URLs, the member has moved, and the first of them wins.
+    pub(super) fn raft_url(&self) -> &Url {
         let updated_url = self
             .advertised
             .first()
-            .filter(|_| !self.advertised.contains(&self.own[0]));
-        updated_url.unwrap_or(&self.own[0])
+            .filter(|_| !self.advertised.contains(&self.own_urls[0]));
+        updated_url.unwrap_or(&self.own_urls[0])
     }
 
     /// Returns all peer addresses of each member. The Raft membership has only the first one.
@@ -132,8 +136,9 @@ impl InitialCluster {
 
     /// Whether one of this member's peer URLs resolves to the address.
     async fn is_own(&self, address: &PeerAddress) -> bool {
-        let comparisons =
-            futures_util::future::join_all(self.own.iter().map(|url| url.resolves_to(address)));
+        let comparisons = futures_util::future::join_all(
+            self.own_urls.iter().map(|url| url.resolves_to(address)),
+        );
         comparisons.await.contains(&true)
     }
 
@@ -142,7 +147,7 @@ impl InitialCluster {
         if let Some(flag_error) = &self.flag_error {
             return Err(refused(flag_error.clone()));
         }
-        let (own, advertised) = (&self.own[0], self.announced());
+        let (own, advertised) = (&self.own_urls[0], self.raft_url());
         if !self.is_own(&advertised.address()).await {
             return Err(refused(format!(
                 "--initial-cluster has {own} for this member, but --initial-advertise-peer-urls has {advertised}"
@@ -152,7 +157,7 @@ impl InitialCluster {
     }
 
     /// Returns the id of the new cluster: a hash of the token and the initial members' addresses, which each member can compute.
-    fn id(&self) -> u64 {
+    fn derived_cluster_id(&self) -> u64 {
         let mut hash = Sha256::new_with_prefix(&self.token);
         self.initial_members()
             .for_each(|(_, url)| hash.update(format!("\0{}", url.address())));
@@ -200,15 +205,15 @@ pub(super) async fn start_plan(
     setup: &Setup,
     stored_cluster_id: Option<u64>,
 ) -> Result<StartPlan, Failure> {
-    // `setup.directory` is the data directory, into which a snapshot may have been restored.
-    if let Some(restored) = with_data_dir_context(setup, setup.directory.restored())? {
-        // The restored data is used, unless it has no member list and this member joins a running cluster. `--force-new-cluster`
-        // always uses it.
-        if restored.members.is_some() || !setup.cluster.joins_existing || setup.forces_new_cluster {
+    if let Some(restored) = with_data_dir_context(setup, setup.data_dir.restored())? {
+        // A joining member ignores a restored database that came without a member list, unless it has `--force-new-cluster`.
+        let joins_instead =
+            setup.cluster.joins_existing && restored.members.is_none() && !setup.forces_new_cluster;
+        if !joins_instead {
             return restore_plan(setup, restored, stored_cluster_id).await;
         }
         // A member that joins gets its data from the cluster, so the restored files are only moved aside.
-        with_data_dir_context(setup, setup.directory.move_restored_files())?;
+        with_data_dir_context(setup, setup.data_dir.move_restored_files())?;
     }
     let cluster = &setup.cluster;
     cluster.check().await?;
@@ -253,7 +258,7 @@ async fn restore_plan(
         cluster.check().await?;
     }
     if setup.forces_new_cluster {
-        cluster.members = vec![cluster.own.clone()];
+        cluster.members = vec![cluster.own_urls.clone()];
     }
     let digest = tokio::task::spawn_blocking(move || restored_digest(&database)).await;
     cluster.token.extend(with_data_dir_context(
@@ -262,7 +267,7 @@ async fn restore_plan(
     )?);
     let (identity, members) =
         initial_identity_and_members(setup, &cluster, stored_cluster_id).await?;
-    let database = with_data_dir_context(setup, setup.directory.move_restored_files())?;
+    let database = with_data_dir_context(setup, setup.data_dir.move_restored_files())?;
     tracing::info!(database = %database.display(), "importing the restored database");
     Ok(StartPlan {
         identity,
@@ -272,15 +277,14 @@ async fn restore_plan(
 
 /// Returns this member's identity and the membership of a new cluster.
 ///
-/// Fails if a peer's membership shows that this member has run before, or must join instead. A member has run before if the
-/// membership has an *incarnation* for it, which is the random id of its data directory.
+/// Fails if a peer's membership shows that this member has run before, or must join instead.
 async fn initial_identity_and_members(
     setup: &Setup,
     cluster: &InitialCluster,
     stored_cluster_id: Option<u64>,
 ) -> Result<(Identity, Membership), Failure> {
-    let own = &cluster.own[0];
-    let (node, _) = cluster
+    let own = &cluster.own_urls[0];
+    let (own_id, _) = cluster
         .initial_members()
         .find(|(_, url)| *url == own)
         .expect("`set_members` lists this member");
@@ -290,21 +294,21 @@ async fn initial_identity_and_members(
     {
         tracing::warn!("the peers have different schemes: each of them needs a peer certificate");
     }
-    // A cluster with one initial member gets a random id. The same flags may have started an earlier cluster, whose remaining
-    // members would mistake this node for their own member if both clusters had the same id.
+    // A cluster with one initial member gets a random id. The same flags may have started an earlier cluster, which has since gained
+    // members. With a derived id, both clusters would have the same id, and those members would mistake this node for their peer.
     let cluster_id = match cluster.members[..] {
         [_] => stored_cluster_id.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
-        _ => cluster.id(),
+        _ => cluster.derived_cluster_id(),
     };
     for (url, response) in ask_peers(setup, cluster).await? {
         match response {
-            Ok((peer_cluster_id, members)) if peer_cluster_id != cluster_id => {
+            Ok((peer_cluster_id, membership)) if peer_cluster_id != cluster_id => {
                 // The peer is in another cluster. That cluster expects this member if it lists a member at this address that has
                 // never run. Otherwise it is an old cluster, which the new cluster may be replacing.
                 let is_unstarted_at_own_address = |(id, member): (_, &Member)| {
-                    member.address == own.address() && !members.incarnations.contains_key(id)
+                    member.address == own.address() && !membership.incarnations.contains_key(id)
                 };
-                if members.members.iter().any(is_unstarted_at_own_address) {
+                if membership.members.iter().any(is_unstarted_at_own_address) {
                     return Err(refused(format!(
                         "{url} is in another cluster that waits for this member: to join it, give --initial-cluster-state existing; to \
                         found one together, give all members the same --initial-cluster and --initial-cluster-token, or the same restore"
@@ -313,9 +317,9 @@ async fn initial_identity_and_members(
                 tracing::warn!(peer = %url, "the peer is of another cluster: its --initial-cluster or --initial-cluster-token differs");
             }
             // The peer is in this cluster, but this member has run before or was removed.
-            Ok((_, members))
-                if members.incarnations.contains_key(&node)
-                    || !members.members.contains_key(&node) =>
+            Ok((_, membership))
+                if membership.incarnations.contains_key(&own_id)
+                    || !membership.members.contains_key(&own_id) =>
             {
                 return Err(already_bootstrapped(setup));
             }
@@ -333,10 +337,16 @@ async fn initial_identity_and_members(
             .map(|(id, url)| (id, voter(url)))
             .collect(),
     );
-    Ok((Identity { cluster_id, node }, members))
+    Ok((
+        Identity {
+            cluster_id,
+            node: own_id,
+        },
+        members,
+    ))
 }
 
-/// Returns the new identity of a member that was removed from its cluster, if it was added again at the same peer URL.
+/// Returns the plan for a member that was removed from its cluster, if it was added again at the same peer URL with a new id.
 ///
 /// `former` is the member's identity before the removal.
 pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<StartPlan> {
@@ -350,7 +360,7 @@ pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<Start
 
 /// Plans the start of a member that joins a running cluster. Asks the peers until one lists this member, or until the timeout.
 async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failure> {
-    let (own, started_at) = (&setup.cluster.own[0], Instant::now());
+    let (own, started_at) = (&setup.cluster.own_urls[0], Instant::now());
     loop {
         let (mut memberships, mut causes) = (Vec::new(), Vec::new());
         for (url, response) in ask_peers(setup, &setup.cluster).await? {
@@ -362,17 +372,17 @@ async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failur
         // `index` is the log index of a membership, so the highest one is the most recent.
         let newest = memberships
             .into_iter()
-            .max_by_key(|(_, members)| members.index);
-        let failure = if let Some((cluster_id, members)) = newest {
-            match own_id(&setup.cluster, &members).await {
+            .max_by_key(|(_, membership)| membership.index);
+        let failure = if let Some((cluster_id, membership)) = newest {
+            match find_own_id(&setup.cluster, &membership).await {
                 // A recorded incarnation means that this member has run before, with another data directory.
-                Some(node) if members.incarnations.contains_key(&node) => {
+                Some(node) if membership.incarnations.contains_key(&node) => {
                     already_bootstrapped(setup)
                 }
                 Some(node) => {
                     return Ok(StartPlan {
                         identity: Identity { cluster_id, node },
-                        entry: Entry::Join(members),
+                        entry: Entry::Join(membership),
                     });
                 }
                 None => refused(format!(
@@ -399,11 +409,11 @@ async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failur
 }
 
 /// Finds this member's id in a membership. Literal matches of its addresses are tried first, to avoid resolving host names.
-async fn own_id(cluster: &InitialCluster, membership: &Membership) -> Option<NodeId> {
+async fn find_own_id(cluster: &InitialCluster, membership: &Membership) -> Option<NodeId> {
     let mut members: Vec<_> = membership.members.iter().collect();
     members.sort_by_key(|(_, member)| {
         !cluster
-            .own
+            .own_urls
             .iter()
             .any(|url| url.address() == member.address)
     });
@@ -417,12 +427,12 @@ async fn own_id(cluster: &InitialCluster, membership: &Membership) -> Option<Nod
 
 /// Returns the failure for a member that has run before, but whose data directory is empty.
 ///
-/// Such a member has also lost its votes, and could elect a leader that lacks committed writes.
+/// Such a member has lost its log and its votes, and could help to elect a leader that lacks committed writes.
 fn already_bootstrapped(setup: &Setup) -> Failure {
     refused(format!(
         "the member at {} has already been bootstrapped, but {} does not have its data: run `etcdctl member remove` if it is still \
         listed, then `etcdctl member add`, and start it with --initial-cluster-state existing; a restore needs all members stopped first",
-        setup.cluster.own[0],
+        setup.cluster.own_urls[0],
         setup.config.data_dir.display()
     ))
 }
@@ -438,14 +448,14 @@ async fn ask_peers<'a>(
     let peers = cluster
         .initial_members()
         .zip(&cluster.members)
-        .filter(|(_, urls)| **urls != cluster.own);
+        .filter(|(_, urls)| **urls != cluster.own_urls);
     let peers = peers.flat_map(|((node, _), urls)| urls.iter().map(move |url| (node, url)));
     let requests = peers.map(async |(node, url)| {
         let response = ask_for_members(
             &setup.config.peers,
             setup.member(),
             // The expected ids of the peer's cluster and of the peer. They are only a guess, which the handshake corrects.
-            (cluster.id(), node),
+            (cluster.derived_cluster_id(), node),
             &url.address(),
         )
         .await;

@@ -10,6 +10,8 @@
 //! Start scripts that were written for etcd look for etcd's files to see whether a member has data. The placeholders satisfy those
 //! scripts, and etcd itself cannot open them.
 //!
+//! Release 0.1.2 of multiraft kept the node's files directly in `--data-dir`. That is the *old layout*, which a start converts.
+//!
 //! Each change of the layout is a series of durable renames. If the process is killed, the next start completes the series.
 
 use std::fs::{self, File};
@@ -22,18 +24,19 @@ use multiraft_kv::backup;
 use super::wal::{self, Members};
 
 /// The name of the placeholder file in `member/wal`.
-pub(super) const PLACEHOLDER: &str = "multiraft.wal";
+pub(super) const WAL_PLACEHOLDER_NAME: &str = "multiraft.wal";
 /// The content of that placeholder file.
-const NOTICE: &str = "This directory has the data of multiraft, which etcd cannot read.\n";
-/// The node's files. Release 0.1.2 of multiraft kept them directly in `--data-dir` (the root), and they are now moved into `member`
-/// in this order. The log is last, so a log in the root shows that the move is unfinished.
+const WAL_PLACEHOLDER_TEXT: &str =
+    "This directory has the data of multiraft, which etcd cannot read.\n";
+/// The node's files, in the order in which they move from the old layout into `member`. The Raft log is last, so a log at the old
+/// path shows that the move is unfinished.
 const NODE_FILES: [&str; 4] = ["client-addresses", "snapshots", "kv", "log"];
 /// The folder in `member` to which the output of a restore is moved.
 const RESTORED: &str = "restored";
 /// The path of etcd's database, relative to `member`.
 const DATABASE: &str = "snap/db";
 /// The size of the placeholder for etcd's database. etcd reads two pages, and then rejects the file as invalid.
-const PLACEHOLDER_BYTES: usize = 8 << 10;
+const DATABASE_PLACEHOLDER_BYTES: usize = 8 << 10;
 
 /// The directory that etcd's `--data-dir` names.
 #[derive(Debug)]
@@ -52,7 +55,7 @@ pub(super) struct Restored {
 }
 
 /// Whether `dir` contains a node's Raft log.
-fn has_log(dir: &Path) -> io::Result<bool> {
+fn has_raft_log(dir: &Path) -> io::Result<bool> {
     match dir.join("log/IDENTITY").try_exists() {
         Err(error) if error.kind() == ErrorKind::NotADirectory => Ok(false),
         result => result,
@@ -60,7 +63,7 @@ fn has_log(dir: &Path) -> io::Result<bool> {
 }
 
 /// Whether the path is the placeholder that stands in for etcd's database.
-fn is_placeholder(path: &Path) -> bool {
+fn is_database_placeholder(path: &Path) -> bool {
     path.is_file()
         && File::open(path)
             .and_then(backup::is_placeholder)
@@ -68,14 +71,14 @@ fn is_placeholder(path: &Path) -> bool {
 }
 
 /// Whether the path is a real etcd database. An unreadable file counts as one, so that it is never replaced.
-fn is_database(path: &Path) -> bool {
-    path.is_file() && !is_placeholder(path)
+fn is_real_database(path: &Path) -> bool {
+    path.is_file() && !is_database_placeholder(path)
 }
 
 /// Returns the node's data directory: `dir/member` if `dir` is an etcd member's `--data-dir`, and otherwise `dir` itself.
 pub(crate) fn node_dir(dir: &Path) -> PathBuf {
     let member = dir.join("member");
-    match (has_log(dir), has_log(&member)) {
+    match (has_raft_log(dir), has_raft_log(&member)) {
         (Ok(false), Ok(true)) => member,
         _ => dir.to_owned(),
     }
@@ -106,6 +109,7 @@ impl DataDir {
         Self { root, wal_dir }
     }
 
+    /// Returns the path of the folder `member`.
     pub fn member(&self) -> PathBuf {
         self.root.join("member")
     }
@@ -118,29 +122,32 @@ impl DataDir {
     /// Moves the data of release 0.1.2 into `member`, and rejects an ambiguous layout. Returns the node's data directory.
     pub fn prepare(&self) -> io::Result<PathBuf> {
         let member = self.member();
-        let (has_old_layout, has_new_layout) = (has_log(&self.root)?, has_log(&member)?);
+        let (has_old_layout, has_new_layout) = (has_raft_log(&self.root)?, has_raft_log(&member)?);
         if has_old_layout && has_new_layout {
             return Err(io::Error::other(
                 "both log and member/log have a member's data: move member away, or log, kv and snapshots",
             ));
         }
-        if (has_old_layout || has_new_layout)
-            && (is_database(&member.join(DATABASE)) || !wal::files(&member.join("wal"))?.is_empty())
+        let has_node_data = has_old_layout || has_new_layout;
+        if has_node_data
+            && (is_real_database(&member.join(DATABASE))
+                || !wal::files(&member.join("wal"))?.is_empty())
         {
             return Err(io::Error::other(
                 "both etcd and multiraft have used it: move member/snap and member/wal away to go on with multiraft's data, or \
                 restore into an empty directory",
             ));
         }
+        // Release 0.2.0 used a directory as the placeholder, so `cp FILE member/snap/db` puts the file inside it.
         if fs::read_dir(member.join(DATABASE)).is_ok_and(|mut entries| entries.next().is_some()) {
             return Err(io::Error::other(
                 "a file was copied into the placeholder member/snap/db, which restores nothing: take it out, and run `etcdutl \
                 snapshot restore` with an empty directory",
             ));
         }
-        // A placeholder without a log means that a script has saved the placeholder as a backup, and then restored it. The member
-        // would serve an empty store.
-        if !(has_old_layout || has_new_layout) && is_placeholder(&member.join(DATABASE)) {
+        // A script has mistaken the placeholder for etcd's database, saved it as a backup, and restored it here. If the member
+        // started, it would serve an empty store.
+        if !has_node_data && is_database_placeholder(&member.join(DATABASE)) {
             return Err(io::Error::other(format!(
                 "member/snap/db: {}; delete the file to start without data",
                 backup::PLACEHOLDER
@@ -193,27 +200,28 @@ impl DataDir {
 
     /// Returns the restored snapshot from which a new member starts, if there is one. Fails if etcd has run on this directory.
     pub fn restored(&self) -> io::Result<Option<Restored>> {
+        // An interrupted start may have moved the files already.
         let search_dirs = [self.member(), self.member().join(RESTORED)];
         let database = search_dirs
             .iter()
             .map(|dir| dir.join(DATABASE))
-            .find(|file| is_database(file));
-        // `logs` gets etcd's write-ahead log files from the first directory that has any.
-        let mut logs = Vec::new();
+            .find(|file| is_real_database(file));
+        // etcd's write-ahead log is taken from the first directory that has one. `--wal-dir` counts only if there is a database.
+        let mut wal_files = Vec::new();
         let separate_wal_dir = self.wal_dir.clone().filter(|_| database.is_some());
         for dir in search_dirs
             .iter()
             .map(|dir| dir.join("wal"))
             .chain(separate_wal_dir)
         {
-            if logs.is_empty() {
-                logs = wal::files(&dir)?;
+            if wal_files.is_empty() {
+                wal_files = wal::files(&dir)?;
             }
         }
-        let members = wal::restored_members(&logs)
+        let members = wal::restored_members(&wal_files)
             .map_err(|error| io::Error::other(format!("etcd's log is damaged: {error}")))?;
         // A restore leaves a database, and a log that has only the members. Any other log was written by a running etcd.
-        if !logs.is_empty() && (members.is_none() || database.is_none()) {
+        if !wal_files.is_empty() && (members.is_none() || database.is_none()) {
             return Err(io::Error::other(
                 "an etcd has run on this directory, which stays as it is. To move its data, run `etcdctl snapshot save FILE` against \
                 that etcd. Then run `etcdutl snapshot restore FILE` for each member, or `multiraft etcd --import FILE`, with a new \
@@ -225,10 +233,10 @@ impl DataDir {
 
     /// Moves the restored files from etcd's paths into `member/restored`, and returns the database's new path.
     ///
-    /// Otherwise etcd could start on them, or a script could save the stale `member/snap/db` as a current backup.
+    /// At their former paths, etcd could start on them, or a script could save the stale `member/snap/db` as a current backup.
     pub fn move_restored_files(&self) -> io::Result<PathBuf> {
         let (member, restored_dir) = (self.member(), self.member().join(RESTORED));
-        if is_database(&member.join(DATABASE)) {
+        if is_real_database(&member.join(DATABASE)) {
             create(&restored_dir)?;
             ["wal", "snap"]
                 .iter()
@@ -242,13 +250,16 @@ impl DataDir {
     /// Without them, etcd would start here with an empty cluster, and a start script would consider the member lost and replace
     /// it.
     pub fn write_placeholders(&self) -> io::Result<()> {
-        let (member, notice) = (self.member(), self.member().join("wal").join(PLACEHOLDER));
+        let (member, wal_placeholder) = (
+            self.member(),
+            self.member().join("wal").join(WAL_PLACEHOLDER_NAME),
+        );
         if member.is_file() {
             fs::remove_file(&member)?; // release 0.1.2 wrote a placeholder file at this path
         }
         create(&member.join("wal"))?;
-        if !notice.exists() {
-            fs::write(notice, NOTICE)?;
+        if !wal_placeholder.exists() {
+            fs::write(wal_placeholder, WAL_PLACEHOLDER_TEXT)?;
         }
         let (snap, database) = (member.join("snap"), member.join(DATABASE));
         if database.is_file() {
@@ -257,8 +268,10 @@ impl DataDir {
         create(&snap)?;
         // The file is written beside `snap` and then moved into it, so that a crash leaves no partial placeholder.
         let mut file = File::create(member.join("db"))?;
-        // The placeholder text is padded with newlines to `PLACEHOLDER_BYTES`.
-        file.write_all(format!("{:\n<PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes())?;
+        // The placeholder text is padded with newlines to `DATABASE_PLACEHOLDER_BYTES`.
+        file.write_all(
+            format!("{:\n<DATABASE_PLACEHOLDER_BYTES$}", backup::PLACEHOLDER).as_bytes(),
+        )?;
         file.sync_all()?;
         if database.is_dir() {
             fs::remove_dir(&database)?; // release 0.2.0 used a directory as the placeholder
@@ -267,9 +280,9 @@ impl DataDir {
     }
 
     /// Removes the placeholder of the database, so that start scripts see that the member has no data.
-    pub fn remove_placeholder(&self) -> io::Result<()> {
+    pub fn remove_database_placeholder(&self) -> io::Result<()> {
         let database = self.member().join(DATABASE);
-        if is_placeholder(&database) {
+        if is_database_placeholder(&database) {
             fs::remove_file(database)?;
             File::open(self.member().join("snap"))?.sync_all()?;
         }
@@ -318,7 +331,7 @@ mod tests {
             // Step 0 is the layout of release 0.1.2. Step 1 removes its placeholder, step 2 creates `member`, and each later step
             // moves one entry.
             match steps {
-                0 => fs::write(dir.member(), NOTICE)?,
+                0 => fs::write(dir.member(), WAL_PLACEHOLDER_TEXT)?,
                 1 => {}
                 _ => create(&dir.member())?,
             }

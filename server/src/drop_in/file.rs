@@ -17,44 +17,50 @@ pub(super) fn read(path: &str) -> Result<Vec<(String, String)>, String> {
     let fields = yaml::parse(&text.map_err(|error| error.to_string())?)?;
     let (mut flags, mut section_flags) = (Vec::new(), Vec::new());
     for (name, value) in non_null_fields(&fields) {
-        // Only the two TLS sections get past this `match`. It converts all other fields itself.
-        let side = match &*name {
-            "client-transport-security" => "client",
-            "peer-transport-security" => "peer",
-            "discovery-config" => {
-                let section = value.fields()?;
-                let endpoints = non_null_fields(&section)
-                    .filter(|(field, _)| field.ends_with("endpoints") || field.ends_with("token"));
-                for (field, value) in endpoints {
-                    section_flags.push(flag(
-                        format!("discovery-{}", field.trim_start_matches("discovery-")),
-                        value,
-                    )?);
-                }
-                continue;
-            }
-            _ => {
-                flags.push(flag(name, value)?);
-                continue;
-            }
-        };
-        let section = value.fields().map_err(|error| format!("{name}: {error}"))?;
-        for (field, value) in non_null_fields(&section) {
-            let tls_flag_name = tls_flag(side, &field);
-            if tls_flag_name.is_none() && is_misspelt_check(&field, value) {
-                return Err(format!(
-                    "{name} has no field `{field}`, so that check would be off: correct or remove it"
-                ));
-            }
-            section_flags.push(flag(
-                tls_flag_name.unwrap_or_else(|| format!("{name}.{field}")),
-                value,
-            )?);
+        match &*name {
+            "client-transport-security" => section_flags.extend(tls_flags("client", &name, value)?),
+            "peer-transport-security" => section_flags.extend(tls_flags("peer", &name, value)?),
+            "discovery-config" => section_flags.extend(discovery_flags(value)?),
+            _ => flags.push(to_flag(name, value)?),
         }
     }
     // Fields with the prefix `experimental-` come first, so that the same field without the prefix overrides them.
     flags.sort_by_key(|(name, _)| !name.starts_with(EXPERIMENTAL));
     flags.append(&mut section_flags);
+    Ok(flags)
+}
+
+/// Converts the fields of the TLS section `name` into flags. `side` is "client" or "peer".
+fn tls_flags(side: &str, name: &str, section: &Value) -> Result<Vec<(String, String)>, String> {
+    let fields = section
+        .fields()
+        .map_err(|error| format!("{name}: {error}"))?;
+    let mut flags = Vec::new();
+    for (field, value) in non_null_fields(&fields) {
+        let flag_name = tls_flag_name(side, &field);
+        if flag_name.is_none() && is_misspelt_check(&field, value) {
+            return Err(format!(
+                "{name} has no field `{field}`, so that check would be off: correct or remove it"
+            ));
+        }
+        flags.push(to_flag(
+            flag_name.unwrap_or_else(|| format!("{name}.{field}")),
+            value,
+        )?);
+    }
+    Ok(flags)
+}
+
+/// Converts the fields of `discovery-config` that turn discovery on into flags. `Flags::with_file` then refuses those flags.
+fn discovery_flags(section: &Value) -> Result<Vec<(String, String)>, String> {
+    let fields = section.fields()?;
+    let mut flags = Vec::new();
+    for (field, value) in non_null_fields(&fields) {
+        if field.ends_with("endpoints") || field.ends_with("token") {
+            let flag_name = format!("discovery-{}", field.trim_start_matches("discovery-"));
+            flags.push(to_flag(flag_name, value)?);
+        }
+    }
     Ok(flags)
 }
 
@@ -66,25 +72,30 @@ fn non_null_fields(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
     all.filter(|(_, value)| !matches!(value, Value::Null))
 }
 
-/// Converts a field into a flag's name and value. A mapping as the value is an error only for an etcd flag that is not ignored.
-fn flag(name: String, value: &Value) -> Result<(String, String), String> {
+/// Converts a field into a flag's name and value.
+///
+/// A flag cannot hold a mapping. Such a value is an error only if the field is an etcd flag that `multiraft etcd` does not ignore.
+fn to_flag(name: String, value: &Value) -> Result<(String, String), String> {
     match value.text() {
-        // A flag of `multiraft serve` is unknown to etcd, so a valid etcd file may have any value under its name. The empty value
-        // counts as absent.
+        Some(text) => Ok((name, text)),
+        // etcd does not know the flags of `multiraft serve`, so a valid etcd file may have a mapping under such a name. The empty
+        // value makes the flag count as absent.
         None if table::is_serve_flag(&name) => Ok((name, String::new())),
         None if table::is_handled(table::canonical(&name)) => {
             Err(format!("{name}: write text, a number or a list"))
         }
-        text => Ok((name, text.unwrap_or_else(|| "a mapping".to_owned()))),
+        // The value of an ignored field is never read. It must not be empty, so that the warning about ignored settings names the field.
+        None => Ok((name, "a mapping".to_owned())),
     }
 }
 
 /// Returns the flag that corresponds to a field of a TLS section, if there is one. `side` is "client" or "peer".
-fn tls_flag(side: &str, field: &str) -> Option<String> {
+fn tls_flag_name(side: &str, field: &str) -> Option<String> {
     let is_tls = ["cert", "-file", "tls", "cipher"]
         .iter()
         .any(|word| field.contains(word));
-    // etcd's flags for peers all start with `peer-`. Of its flags for clients, only the allow lists and the CRL get a prefix here.
+    // The flags for peers all start with `peer-`. For clients, only the allow lists and the CRL start with `client-`. Any other
+    // client field is its own flag name, but only if it is about TLS: `name` in this section must not set `--name`.
     let flag = match (side, field) {
         (_, "allowed-cn" | "allowed-hostname") => format!("{side}-cert-{field}"),
         ("peer", _) | (_, "crl-file") => format!("{side}-{field}"),

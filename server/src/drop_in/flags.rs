@@ -20,13 +20,13 @@ pub(super) enum Request {
     Version,
 }
 
-/// The given settings, by flag name. An empty value counts as absent, except for `auth-token`: an empty
-/// `auth-token` disables password logins.
+/// The given settings, whether they come from flags, variables or the file.
 #[derive(Debug, Default)]
 pub(super) struct Flags {
+    /// The values by flag name. An empty value is not stored, except for `auth-token`, where it disables password logins.
     values: BTreeMap<String, String>,
     /// The settings that are ignored because `--config-file` replaces them.
-    replaced: Vec<String>,
+    replaced_by_file: Vec<String>,
 }
 
 impl Flags {
@@ -51,7 +51,7 @@ impl Flags {
                 flags.set(&name, &value);
             }
         }
-        // `command_line` gets only the flags and not the variables, because only their syntax is checked here.
+        // `command_line` is a second copy of the settings, without the environment variables. It serves only the syntax check below.
         let mut command_line = Self::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
@@ -80,6 +80,7 @@ impl Flags {
             flags.set(name, value);
             command_line.set(name, value);
         }
+        // A configuration file replaces the command line, whose values then need no check.
         if !flags.values.contains_key("config-file") {
             command_line.check_syntax()?;
         }
@@ -92,9 +93,12 @@ impl Flags {
             match &**name {
                 // These two values are checked later, when they are translated into the node's settings.
                 "enable-grpc-gateway" | "listen-metrics-urls" => {}
+                // The getters fail for a malformed value. Their results are not needed.
                 _ if table::is_switch(name) => drop(self.switch(name)?),
-                _ if table::has(table::NUMBERS, name) => drop(self.read(name, parse_integer)?),
-                _ if table::has(table::DURATIONS, name) => drop(self.duration(name)?),
+                _ if table::is_listed(table::NUMBERS, name) => {
+                    drop(self.read(name, parse_integer)?);
+                }
+                _ if table::is_listed(table::DURATIONS, name) => drop(self.duration(name)?),
                 _ if name.ends_with("-urls") => drop(Url::all_of(self, name)?),
                 // Any text is valid syntax for the other flags.
                 _ => {}
@@ -115,7 +119,8 @@ impl Flags {
                 if name == "import" || table::is_serve_flag(&name) {
                     self.values.insert(name, value);
                 } else {
-                    self.replaced.push(format!("{name} (beside --config-file)"));
+                    self.replaced_by_file
+                        .push(format!("{name} (beside --config-file)"));
                 }
             }
         }
@@ -150,7 +155,7 @@ impl Flags {
     pub(super) fn without_effect(&self) -> Vec<&str> {
         let unhandled = self.values.keys().filter(|name| !table::is_handled(name));
         unhandled
-            .chain(&self.replaced)
+            .chain(&self.replaced_by_file)
             .map(String::as_str)
             .collect()
     }
@@ -188,10 +193,11 @@ impl Flags {
         Ok(self.read(name, parse_switch)?.unwrap_or(false))
     }
 
-    /// Returns an integer setting, or `max` if the number is too large for `T`. Returns `None` if the setting is absent or 0, which
-    /// means the default in etcd.
+    /// Returns an integer setting. Returns `None` if it is absent or 0, because etcd reads 0 as the default.
+    ///
+    /// A number that is too large for `T` gives `max`. A negative number that does not fit `T` is an error.
     pub(super) fn number<T: TryFrom<i128>>(&self, name: &str, max: T) -> Result<Option<T>, String> {
-        debug_assert!(table::has(table::NUMBERS, name));
+        debug_assert!(table::is_listed(table::NUMBERS, name));
         let parse = |text: &str| match parse_integer(text)? {
             0 => Ok(None),
             number @ 1.. => Ok(Some(T::try_from(number).unwrap_or(max))),
@@ -205,10 +211,11 @@ impl Flags {
     /// Returns a duration setting, or `None` if it is absent or not positive. A number without a unit means nanoseconds, as in
     /// etcd's configuration file.
     pub(super) fn duration(&self, name: &str) -> Result<Option<Duration>, String> {
-        debug_assert!(table::has(table::DURATIONS, name));
+        debug_assert!(table::is_listed(table::DURATIONS, name));
+        // A negative duration must be well-formed, and is then treated as zero.
         let parse = |text: &str| match (parse_integer(text), text.strip_prefix('-')) {
             (Ok(nanos), _) => Ok(Duration::from_nanos(nanos.try_into().unwrap_or(0))),
-            (Err(_), Some(negative)) => parse_period(negative).map(|_| Duration::ZERO),
+            (Err(_), Some(magnitude)) => parse_period(magnitude).map(|_| Duration::ZERO),
             (Err(_), None) => parse_period(text),
         };
         Ok(self.read(name, parse)?.filter(|time| !time.is_zero()))
@@ -220,10 +227,10 @@ pub(super) fn parse_integer(text: &str) -> Result<i128, &'static str> {
     let text = text.replace('_', "").to_ascii_lowercase();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(&text);
     let mut prefixes = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)].into_iter();
-    let exact = prefixes.find_map(|(prefix, radix)| {
+    let as_integer = prefixes.find_map(|(prefix, radix)| {
         u64::from_str_radix(unsigned.strip_prefix(prefix)?, radix).ok()
     });
-    // A float is printed without an exponent, so the text parses as an integer only if the float is whole.
+    // `to_string` writes a float without an exponent, so `8e+09` becomes `8000000000`. A fraction then fails to parse as an integer.
     let parse_as_float = || {
         unsigned
             .parse::<f64>()
@@ -233,7 +240,7 @@ pub(super) fn parse_integer(text: &str) -> Result<i128, &'static str> {
             .ok()
     };
     let number = i128::from(
-        exact
+        as_integer
             .or_else(parse_as_float)
             .ok_or("write a whole number")?,
     );

@@ -66,8 +66,10 @@ impl Logging {
         if has_stderr || !open_errors.is_empty() {
             writer = BoxMakeWriter::new(writer.and(io::stderr));
         }
-        // `OFF` is the default level of the audit log.
-        let subscriber = tracing_subscriber::registry().with(self.args.filter(LevelFilter::OFF)?);
+        // The audit log records administrative calls and refused clients.
+        let default_audit_level = LevelFilter::OFF;
+        let subscriber =
+            tracing_subscriber::registry().with(self.args.filter(default_audit_level)?);
         // The queue passes the lines to a thread that writes them.
         let queue = LogQueue::start(writer).map_err(|error| format!("the log: {error}"))?;
         let lines = fmt::layer()
@@ -107,9 +109,9 @@ where
             r#"","caller":{}"#,
             Value::from(event.metadata().target())
         )?;
-        let mut fields = Fields(Vec::new());
-        event.record(&mut fields);
-        for (name, value) in fields.0 {
+        let mut collector = FieldCollector { fields: Vec::new() };
+        event.record(&mut collector);
+        for (name, value) in collector.fields {
             write!(
                 out,
                 r#","{}":{value}"#,
@@ -121,15 +123,17 @@ where
 }
 
 /// Collects the names and values of an event's fields.
-struct Fields(Vec<(&'static str, Value)>);
+struct FieldCollector {
+    fields: Vec<(&'static str, Value)>,
+}
 
-impl Visit for Fields {
+impl Visit for FieldCollector {
     fn record_u64(&mut self, field: &Field, value: u64) {
-        self.0.push((field.name(), value.into()));
+        self.fields.push((field.name(), value.into()));
     }
 
     fn record_str(&mut self, field: &Field, value: &str) {
-        self.0.push((field.name(), value.into()));
+        self.fields.push((field.name(), value.into()));
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {

@@ -5,6 +5,9 @@
 //!
 //! A *start script* is a script that was written to manage etcd. Such scripts inspect the member's files and log messages, so this
 //! module imitates both.
+//!
+//! A start script may remove a member while it is down, add it again, and then start it on its old data. The member then learns of
+//! its removal, moves the old data aside, and *rejoins* with its new id.
 
 mod auto_tls;
 mod cluster;
@@ -78,7 +81,7 @@ fn refused(message: String) -> Failure {
 
 /// Converts an I/O error into a failure that names the data directory.
 fn with_data_dir_context<T>(setup: &Setup, result: std::io::Result<T>) -> Result<T, Failure> {
-    result.map_err(|error| refused(format!("{}: {error}", setup.directory.root.display())))
+    result.map_err(|error| refused(format!("{}: {error}", setup.data_dir.root.display())))
 }
 
 impl EtcdArgs {
@@ -113,17 +116,17 @@ impl EtcdArgs {
             .warnings
             .iter()
             .for_each(|warning| tracing::warn!("{warning}"));
-        setup.config.data_dir = with_data_dir_context(&setup, setup.directory.prepare())?;
+        setup.config.data_dir = with_data_dir_context(&setup, setup.data_dir.prepare())?;
         setup
             .self_signed
             .iter()
             .try_for_each(auto_tls::SelfSigned::make)?;
         serve::raise_file_limit();
-        // The loop repeats only if the member was removed and added again. It then restarts with an empty log and its new id.
+        // The loop repeats only for a rejoin. All other outcomes stop the node and return.
         let mut rejoin_plan = None;
         loop {
             let (node, start_plan) = tokio::select! {
-                started = start(&setup, rejoin_plan) => started?,
+                started = start_node(&setup, rejoin_plan) => started?,
                 () = signals.recv() => return Ok(()),
             };
             let outcome = tokio::select! {
@@ -132,7 +135,7 @@ impl EtcdArgs {
                 outcome = run_member(&node, &setup, start_plan) => outcome,
             };
             rejoin_plan = match outcome {
-                Ok(Some(start_plan)) => Some(start_plan),
+                Ok(Some(plan)) => Some(plan),
                 outcome => return serve::stop(node).await.and(outcome.map(drop)),
             };
             node.shut_down()
@@ -140,7 +143,7 @@ impl EtcdArgs {
                 .map_err(|error| Failure::node(NAME, error))?;
             // The old files move to a subfolder, and are not deleted.
             let removed_dir =
-                with_data_dir_context(&setup, setup.directory.set_aside(&setup.config.data_dir))?;
+                with_data_dir_context(&setup, setup.data_dir.set_aside(&setup.config.data_dir))?;
             tracing::warn!(remains = %removed_dir.display(), "the member was removed and added again, and joins with its new id");
         }
     }
@@ -149,29 +152,29 @@ impl EtcdArgs {
 /// Runs a member until it leaves its cluster. `start_plan` says how a new member creates or joins the cluster, and is `None` for
 /// a restart.
 ///
-/// Returns a new plan if a start script has removed the member and added it again while it was down. Returns `None` if the member
-/// has left its cluster and must stop.
-///
-/// The peers are asked for the member's new id only if this node has no replica. Their member lists alone do not prove a removal,
-/// because a peer may be lagging.
+/// Returns the plan for a rejoin, or `None` if the member has left its cluster and must stop.
 async fn run_member(
     node: &Node,
     setup: &Setup,
     start_plan: Option<StartPlan>,
 ) -> Result<Option<StartPlan>, Failure> {
-    let mut is_restarting = start_plan.is_none();
-    let serving = async {
-        start_group(node, setup, start_plan).await?;
+    // A rejoin is possible only after a restart, and only until the member is ready to serve.
+    let mut may_rejoin = start_plan.is_none();
+    // This future completes only if the group fails to start.
+    let start_and_serve = async {
+        if let Err(failure) = start_group(node, setup, start_plan).await {
+            return failure;
+        }
         node.serving().await;
-        is_restarting = false;
+        may_rejoin = false;
         // Scripts and etcd's own tests wait for this exact text.
         tracing::info!("ready to serve client requests");
         serve::notify(NotifyState::Ready);
         tokio::join!(serve::feed_watchdog(node), node.log_connections());
         std::future::pending().await
     };
-    // `start_result` is `None` if the member was removed. Otherwise it holds the error with which the start has failed.
-    let start_result = tokio::select! {
+    // `start_failure` is `None` if the member was removed.
+    let start_failure: Option<Failure> = tokio::select! {
         biased;
         () = node.removed() => None,
         // A peer has used `--force-new-cluster`, and the new cluster does not include this member.
@@ -180,31 +183,33 @@ async fn run_member(
             tracing::warn!(peer, cause = "the peer has forced a new cluster; this member keeps its data", "{REMOVED}");
             return Ok(None);
         }
-        start_result = serving => {
-            // `serving` ends only with an error. A member whose data directory has or had the group does not try to rejoin.
+        failure = start_and_serve => {
+            // A member whose data directory has or had the group does not try to rejoin after a failure.
             if node.knows_group() {
-                return start_result;
+                return Err(failure);
             }
-            Some(start_result)
+            Some(failure)
         }
     };
-    // Without the placeholder of etcd's database file, start scripts see that the member has no data.
-    with_data_dir_context(setup, setup.directory.remove_placeholder())?;
-    if is_restarting
+    // The node has no replica at this point. Without the placeholder of etcd's database, start scripts see that it has no data.
+    with_data_dir_context(setup, setup.data_dir.remove_database_placeholder())?;
+    // The peers are asked for a new id only now. Their member lists alone would not prove a removal, because a peer may be lagging.
+    if may_rejoin
         && !setup.forces_new_cluster
-        && let Some(start_plan) = cluster::rejoin_plan(setup, identity_of(node)).await
+        && let Some(rejoin_plan) = cluster::rejoin_plan(setup, identity_of(node)).await
     {
-        return Ok(Some(start_plan));
+        return Ok(Some(rejoin_plan));
     }
-    start_result.unwrap_or_else(|| {
-        tracing::warn!("{REMOVED}");
-        if setup.forces_new_cluster {
-            return Err(refused(
-                "a removed member has no data for --force-new-cluster".to_owned(),
-            ));
-        }
-        Ok(None)
-    })
+    if let Some(failure) = start_failure {
+        return Err(failure);
+    }
+    tracing::warn!("{REMOVED}");
+    if setup.forces_new_cluster {
+        return Err(refused(
+            "a removed member has no data for --force-new-cluster".to_owned(),
+        ));
+    }
+    Ok(None)
 }
 
 fn identity_of(node: &Node) -> Identity {
@@ -214,10 +219,10 @@ fn identity_of(node: &Node) -> Identity {
     }
 }
 
-/// Starts the node. With a new data directory, the identity is first determined from the flags and the peers.
+/// Starts the node. With a new data directory, the identity comes from `rejoin_plan`, or else from the flags and the peers.
 ///
 /// Also returns the plan by which a new member creates or joins the cluster, or `None` if the data directory has an identity.
-async fn start(
+async fn start_node(
     setup: &Setup,
     rejoin_plan: Option<StartPlan>,
 ) -> Result<(Node, Option<StartPlan>), Failure> {
@@ -242,7 +247,7 @@ async fn start(
     let node = Node::start_tuned(&config, tuning).await;
     let node = node.map_err(|error| refused(translate::describe_with_etcd_flags(&error)))?;
     // Placeholders at the paths of etcd's files tell start scripts that the member has data, and keep etcd from starting here.
-    if let Err(error) = setup.directory.write_placeholders() {
+    if let Err(error) = setup.data_dir.write_placeholders() {
         tracing::warn!(%error, "the placeholders of etcd's files cannot be written");
     }
     tracing::info!(
@@ -274,7 +279,8 @@ async fn start_group(
     }
     let start_plan = match start_plan {
         Some(start_plan) => start_plan,
-        None => cluster::start_plan(setup, Some(node.about().cluster_id)).await?, // an earlier start was interrupted
+        // An earlier start has stored the identity, and was interrupted before it created the group.
+        None => cluster::start_plan(setup, Some(node.about().cluster_id)).await?,
     };
     if identity_of(node) != start_plan.identity {
         return Err(refused(format!(

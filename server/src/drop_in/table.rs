@@ -88,25 +88,27 @@ pub(super) fn canonical(name: &str) -> &str {
 }
 
 pub(super) fn is_serve_flag(name: &str) -> bool {
-    has(SERVE_FLAGS, name)
+    is_listed(SERVE_FLAGS, name)
 }
 
 /// Whether one of the space-separated lists above contains the name.
-pub(super) fn has(list: &str, name: &str) -> bool {
+pub(super) fn is_listed(list: &str, name: &str) -> bool {
     list.split_whitespace().any(|known| known == name)
 }
 
 pub(super) fn is_switch(name: &str) -> bool {
-    has(SWITCHES, name)
+    is_listed(SWITCHES, name)
 }
 
-/// Whether the flag is translated or rejected, as opposed to being ignored.
+/// Whether the flag is translated, shared with `serve` or refused, as opposed to being ignored.
 pub(super) fn is_handled(name: &str) -> bool {
-    has(TRANSLATED, name) || is_serve_flag(name) || REFUSED.iter().any(|(known, ..)| *known == name)
+    is_listed(TRANSLATED, name)
+        || is_serve_flag(name)
+        || REFUSED.iter().any(|(known, ..)| *known == name)
 }
 
 pub(super) fn is_known(name: &str) -> bool {
-    is_handled(name) || has(WITHOUT_EFFECT, name)
+    is_handled(name) || is_listed(WITHOUT_EFFECT, name)
 }
 
 /// Returns the text of `multiraft etcd --help`.

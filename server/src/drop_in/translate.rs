@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::{Args, Command, FromArgMatches, ValueEnum};
 use multiraft_engine::types::NodeId;
-use multiraft_kv::auth::password::MAX_COST;
+use multiraft_kv::auth::password::MAX_COST as MAX_SUPPORTED_COST;
 use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_server_service::config::args::{CompactionMode, HistoryArgs};
 use multiraft_server_service::config::values::{parse_duration, parse_period};
@@ -26,8 +26,8 @@ use super::table;
 use super::url::Url;
 
 pub(super) const PEER_PORT: u16 = 2380;
-/// The highest cost that bcrypt defines. etcd uses its default cost for any higher value. `MAX_COST` is multiraft's own, lower limit.
-const MAX_BCRYPT_COST: u32 = 31;
+/// The highest cost that bcrypt defines. etcd uses its default cost for any higher value.
+const MAX_DEFINED_COST: u32 = 31;
 
 /// All settings that are needed to start a member. The cluster id and node id in `config` are placeholders.
 #[derive(Debug)]
@@ -36,8 +36,8 @@ pub(super) struct Setup {
     /// The node's additional settings, which are not part of `Config`.
     pub tuning: Tuning,
     pub logging: Logging,
-    /// The member's `--data-dir`.
-    pub directory: DataDir,
+    /// etcd's `--data-dir`. The node's own data directory, `config.data_dir`, is normally its subdirectory `member`.
+    pub data_dir: DataDir,
     /// Whether `--force-new-cluster` is given.
     pub forces_new_cluster: bool,
     /// The cluster that the `--initial-*` flags describe.
@@ -62,19 +62,20 @@ impl Setup {
         let root = flags
             .text("data-dir")
             .map_or_else(|| format!("{}.etcd", member.name).into(), PathBuf::from);
-        let directory = DataDir::new(root, flags.text("wal-dir").map(PathBuf::from));
+        let data_dir = DataDir::new(root, flags.text("wal-dir").map(PathBuf::from));
         // As in etcd, the data is in the subdirectory `member`.
-        config.data_dir = directory.member();
-        // The node's own access rules are turned off. As in etcd, only the group's users control access, and the listen flags
-        // alone decide which addresses are exposed.
+        config.data_dir = data_dir.member();
+        // The node's own access rules are turned off: it has no roles, and admits all clients. As in etcd, only the group's users
+        // control access.
         (config.roles, config.clients) = (Roles::new(), vec!["*".to_owned()]);
+        // As in etcd, the listen flags alone decide which addresses are exposed.
         (config.insecure_clients, config.insecure_peers) = (true, true);
-        let peer_urls = urls(flags, "listen-peer-urls", PEER_PORT)?;
+        let peer_urls = urls_or_localhost(flags, "listen-peer-urls", PEER_PORT)?;
         let mut setup = Self {
             config,
             tuning: Tuning::default(),
             logging: Logging::of(flags)?,
-            directory,
+            data_dir,
             forces_new_cluster: flags.switch("force-new-cluster")?,
             cluster: InitialCluster::of(flags, &member.name, &peer_urls)?,
             import: flags.text("import").map(PathBuf::from),
@@ -94,6 +95,7 @@ impl Setup {
         Ok(setup)
     }
 
+    /// Returns the settings that only an etcd member has.
     pub(super) fn member(&self) -> &EtcdMember {
         self.tuning.etcd.as_ref().expect("`of` has set it")
     }
@@ -214,8 +216,8 @@ impl Setup {
         let retention_text = &history.auto_compaction_retention;
         match history.retention() {
             Ok(retention) => config.retention = retention,
-            // `serve` rejects this value, but etcd accepts it. In revision mode, etcd converts a duration to nanoseconds, and retains
-            // that many revisions. No cluster ever has that many, so nothing is compacted.
+            // `serve` rejects a duration in revision mode, and a number above `u32::MAX`. etcd accepts both, and reads the duration
+            // as one revision for each nanosecond. No cluster has that much history, so nothing is compacted.
             Err(_)
                 if parse_period(retention_text).is_ok()
                     || retention_text.parse::<u64>().is_ok() =>
@@ -238,7 +240,7 @@ fn override_if_given<T>(default: &mut T, given: Option<T>) {
 }
 
 /// Returns the URLs of a flag, or `localhost` with the default port if the flag has none.
-fn urls(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String> {
+fn urls_or_localhost(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String> {
     let given = Url::all_of(flags, name)?;
     Ok(if given.is_empty() {
         vec![Url::local(default_port)]
@@ -250,10 +252,10 @@ fn urls(flags: &Flags, name: &str, default_port: u16) -> Result<Vec<Url>, String
 /// Returns the bcrypt cost of new password hashes, or 0 for the default.
 fn password_cost(flags: &Flags) -> Result<u32, String> {
     match flags.number("bcrypt-cost", u32::MAX)? {
-        Some(cost @ ..=MAX_COST) => Ok(cost),
-        Some(cost) if cost <= MAX_BCRYPT_COST => {
-            Err(format!("--bcrypt-cost above {MAX_COST} is not supported"))
-        }
+        Some(cost @ ..=MAX_SUPPORTED_COST) => Ok(cost),
+        Some(cost) if cost <= MAX_DEFINED_COST => Err(format!(
+            "--bcrypt-cost above {MAX_SUPPORTED_COST} is not supported"
+        )),
         Some(_) | None => Ok(0),
     }
 }
@@ -265,8 +267,10 @@ fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
         _ => Err("write TLS1.2 or TLS1.3"),
     };
     let mut policy = TlsPolicy::default();
-    policy.refuses_tls12 = flags.read("tls-min-version", is_tls13)? == Some(true);
-    policy.refuses_tls13 = flags.read("tls-max-version", is_tls13)? == Some(false);
+    let min_is_tls13 = flags.read("tls-min-version", is_tls13)?.unwrap_or(false);
+    let max_is_tls13 = flags.read("tls-max-version", is_tls13)?.unwrap_or(true);
+    policy.refuses_tls12 = min_is_tls13;
+    policy.refuses_tls13 = !max_is_tls13;
     policy.cipher_suites = flags.list("cipher-suites");
     policy.clients.common_names = flags.list("client-cert-allowed-cn");
     policy.clients.hosts = flags.list("client-cert-allowed-hostname");
@@ -283,7 +287,9 @@ fn tls_policy(flags: &Flags) -> Result<TlsPolicy, String> {
     Ok(policy)
 }
 
-/// Whether `--auth-token` disables password logins. etcd cannot issue tokens without a token type, or with only a public key.
+/// Whether `--auth-token TYPE,OPTION=VALUE,…` disables password logins.
+///
+/// A login returns a token. etcd cannot issue one if the type is empty, or if the type is `jwt` and it has only a public key.
 fn refuses_passwords(flags: &Flags) -> bool {
     let options = flags.list("auth-token");
     let has_option = |name| {

@@ -41,7 +41,9 @@ struct FirstNumber {
     number: u64,
 }
 
-/// Decodes a log entry, or the configuration change inside it. The data of a configuration change is a member in JSON.
+/// Decodes a Raft entry or a configuration change, which both have their payload in field 4.
+///
+/// An entry's `data` is a configuration change, whose own `data` is a member in JSON. `kind` is read only for an entry.
 #[derive(Message)]
 struct EntryOrConfChange {
     #[prost(uint64, tag = "1")]
@@ -82,7 +84,7 @@ pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
         .collect::<io::Result<_>>()?;
     paths.retain(|path| {
         path.extension().is_some_and(|extension| extension == "wal")
-            && !path.ends_with(super::data_dir::PLACEHOLDER)
+            && !path.ends_with(super::data_dir::WAL_PLACEHOLDER_NAME)
     });
     Ok(paths)
 }
@@ -97,17 +99,22 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
     let (mut members, mut own_id, mut term) = (Members::default(), 0, 0);
     loop {
         let mut frame_header = [0; 8];
-        let bytes = match file.read_exact(&mut frame_header) {
+        let record_length = match file.read_exact(&mut frame_header) {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => 0,
             // The shifts clear the top byte, which leaves the record's length.
             read => read.map(|()| u64::from_le_bytes(frame_header) << 8 >> 8)?,
         };
-        // Length 0 marks the end of the log. An oversized record cannot come from a restore.
-        if bytes == 0 || bytes > MAX_RECORD_BYTES {
-            return Ok((bytes == 0 && term == 1 && !members.own.is_empty()).then_some(members));
+        // An oversized record cannot come from a restore.
+        if record_length > MAX_RECORD_BYTES {
+            return Ok(None);
+        }
+        // Length 0 marks the end of the log.
+        if record_length == 0 {
+            let is_fresh_restore = term == 1 && !members.own.is_empty();
+            return Ok(is_fresh_restore.then_some(members));
         }
         let mut record = Vec::new();
-        file.by_ref().take(bytes).read_to_end(&mut record)?;
+        file.by_ref().take(record_length).read_to_end(&mut record)?;
         // The low three bits of the top byte are the length of the padding.
         file.seek_relative((frame_header[7] & 7).into())?;
         let Record { kind, data } = Record::decode(&record[..])?;
@@ -116,14 +123,12 @@ pub(super) fn restored_members(files: &[PathBuf]) -> io::Result<Option<Members>>
             STATE => term = FirstNumber::decode(&data[..])?.number,
             ENTRY => {
                 let entry = EntryOrConfChange::decode(&data[..])?;
-                // A restore writes only configuration changes, all of them before the hard state.
+                // A restore writes only configuration changes, all of them before the hard state. `term` is 0 up to that record.
                 if entry.kind != CONF_CHANGE || term != 0 {
                     return Ok(None);
                 }
-                members.add(
-                    &serde_json::from_slice(&EntryOrConfChange::decode(&entry.data[..])?.data)?,
-                    own_id,
-                )?;
+                let conf_change = EntryOrConfChange::decode(&entry.data[..])?;
+                members.add(&serde_json::from_slice(&conf_change.data)?, own_id)?;
             }
             // Other records, such as checksums and snapshots, say nothing about the members.
             _ => {}

@@ -25,7 +25,7 @@ const REPEATED_FAILURE_WINDOW: Duration = Duration::from_secs(60);
 const PROBES_VARIABLE: &str = "PROBES_BEFORE_RESTART";
 
 /// Waits until the node has failed and the disk of its log works again. Returns the number of probes that were required.
-pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> u32 {
+pub(super) async fn wait_until_restart_is_due(node: &Node, log_dir: &Path) -> u32 {
     let started = Instant::now();
     while !node.has_failed() {
         tokio::time::sleep(PROBE_PERIOD).await;
@@ -35,10 +35,8 @@ pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> 
         .ok()
         .filter(|_| started.elapsed() < REPEATED_FAILURE_WINDOW);
     let previous_probes = previous_probes.and_then(|text| text.parse::<u32>().ok());
-    let (required_probes, mut successful_probes) = (
-        previous_probes.map_or(MIN_PROBES, |it| it.saturating_mul(2)),
-        0,
-    );
+    let required_probes = previous_probes.map_or(MIN_PROBES, |count| count.saturating_mul(2));
+    let mut successful_probes = 0;
     while successful_probes < required_probes {
         tokio::time::sleep(PROBE_PERIOD).await;
         let dir = log_dir.to_owned();
@@ -54,14 +52,14 @@ pub(super) async fn wait_for_failure_and_repair(node: &Node, log_dir: &Path) -> 
 
 /// Restarts the process with `exec`, which keeps the process id and the arguments. Returns only on failure.
 ///
-/// The node is not shut down, so it recovers as after a crash. `probes` is the number of probes that this restart required.
-pub(super) fn run(probes: u32) -> io::Error {
+/// The node is not shut down, so it recovers as after a crash. The new process doubles `required_probes` if it fails again soon.
+pub(super) fn exec_self(required_probes: u32) -> io::Error {
     tracing::warn!("the disk works again: the failed node restarts");
     flush_log();
     let mut arguments = env::args_os();
     let mut command = Command::new(arguments.next().unwrap_or_default());
     command
         .args(arguments)
-        .env(PROBES_VARIABLE, probes.to_string())
+        .env(PROBES_VARIABLE, required_probes.to_string())
         .exec()
 }

@@ -1,7 +1,8 @@
 //! Runs `cluster init`, `adopt`, `set`, `pause`, `resume` and `confirm`.
 //!
-//! These subcommands create or configure the *directory*, the Raft group that holds the cluster's metadata. `init` and `adopt` also
-//! *enrol* nodes: they register running nodes and their groups in the directory. The directory's *planner* moves replicas.
+//! These subcommands create or configure the *directory*, the Raft group that holds the cluster's metadata. Its *planner* moves
+//! replicas. `init` and `adopt` also *enrol* nodes: they register running nodes and their groups in the directory. Both calls
+//! return an `AdoptResponse`, which describes the enrolment.
 
 use std::path::Path;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use multiraft_server_service::node::founding_order;
 
 use super::Settings;
 use crate::cli::output::{print_note, print_response};
-use crate::cli::record_text::{print_changed, print_warnings, time_text};
+use crate::cli::record_text::{duration_text, print_changed, print_warnings};
 use crate::cli::{ConnectionArgs, Failure, escape};
 
 const NO_DOWNGRADE_NOTE: &str = "note: an enrolled disk cannot go back to release 0.1.1 or earlier";
@@ -30,7 +31,7 @@ pub(super) async fn init(
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
     print_note(NO_DOWNGRADE_NOTE);
-    let adoption = match waiting_node_dir {
+    let enrolment = match waiting_node_dir {
         // `order` writes the request as a file into the data folder, and waits until the node has executed the request.
         Some(dir) => founding_order::order(
             dir,
@@ -42,13 +43,14 @@ pub(super) async fn init(
         .map_err(|error| Failure::node("cluster init", error))?,
         None => cluster::init(request.clone(), &connection.options()).await?,
     };
-    // `was_done` means that all nodes were already enrolled. A setting of 0 means that its flag was not given.
-    if adoption.was_done && (request.dead_after_millis, request.default_voters) != (0, 0) {
+    // A setting of 0 means that its flag was not given. `was_done` means that all nodes were already enrolled.
+    let has_settings = request.dead_after_millis != 0 || request.default_voters != 0;
+    if enrolment.was_done && has_settings {
         print_note(
             "note: the directory exists, and keeps its settings: `multiraft cluster set` changes them",
         );
     }
-    print_adoption("cluster init", request.is_dry_run, &adoption, connection)
+    print_enrolment("cluster init", request.is_dry_run, &enrolment, connection)
 }
 
 /// Enrols further running nodes, with their groups, in an existing directory.
@@ -58,22 +60,22 @@ pub(super) async fn adopt(
 ) -> Result<(), Failure> {
     let directory = Directory::connect("cluster adopt", &connection.options()).await?;
     print_note(NO_DOWNGRADE_NOTE);
-    let adoption = directory.adopt(request.clone()).await?;
-    print_adoption("cluster adopt", request.is_dry_run, &adoption, connection)
+    let enrolment = directory.adopt(request.clone()).await?;
+    print_enrolment("cluster adopt", request.is_dry_run, &enrolment, connection)
 }
 
 /// Prints which nodes were enrolled, or would be. Fails if the response lists obstacles, which are problems that prevent the
 /// enrolment.
-fn print_adoption(
+fn print_enrolment(
     what: &'static str,
     is_dry_run: bool,
-    adoption: &AdoptResponse,
+    enrolment: &AdoptResponse,
     connection: &ConnectionArgs,
 ) -> Result<(), Failure> {
-    let nodes: Vec<u32> = adoption.nodes.iter().map(|node| node.node_id).collect();
-    let is_or_are = if nodes.len() == 1 { "is" } else { "are" };
-    let (nodes, group_count_text) = (nodes_phrase(&nodes), groups(adoption.groups as usize));
-    let text = match (adoption.was_done, is_dry_run) {
+    let node_ids: Vec<u32> = enrolment.nodes.iter().map(|node| node.node_id).collect();
+    let is_or_are = if node_ids.len() == 1 { "is" } else { "are" };
+    let (nodes, group_count_text) = (nodes_phrase(&node_ids), groups(enrolment.groups as usize));
+    let text = match (enrolment.was_done, is_dry_run) {
         // All nodes were already enrolled. The message lists no nodes or groups, because the response to a repeated request omits
         // the endpoint's node and the enrolled groups.
         (true, _) => "the nodes are enrolled already".to_owned(),
@@ -81,12 +83,12 @@ fn print_adoption(
         (false, false) => format!("{nodes} {is_or_are} enrolled, with {group_count_text}"),
     };
     // A conflict is a name or a port that several groups have.
-    print_warnings(&adoption.conflicts);
-    print_response(what, connection.json, adoption, &text)?;
-    if adoption.obstacles.is_empty() {
+    print_warnings(&enrolment.conflicts);
+    print_response(what, connection.json, enrolment, &text)?;
+    if enrolment.obstacles.is_empty() {
         return Ok(());
     }
-    let obstacles: Vec<String> = adoption
+    let obstacles: Vec<String> = enrolment
         .obstacles
         .iter()
         .map(|obstacle| escape(obstacle.as_bytes()))
@@ -109,11 +111,11 @@ pub(super) async fn set(settings: &Settings, connection: &ConnectionArgs) -> Res
             "nothing to set: give --dead-after or --voters",
         ));
     }
-    update("cluster set", request, connection).await
+    update_settings("cluster set", request, connection).await
 }
 
 /// Sends a change of the cluster's settings, and prints the resulting settings.
-pub(super) async fn update(
+pub(super) async fn update_settings(
     what: &'static str,
     request: UpdateClusterRequest,
     connection: &ConnectionArgs,
@@ -128,7 +130,7 @@ pub(super) async fn update(
         } else {
             "runs"
         },
-        time_text(cluster.dead_after_millis),
+        duration_text(cluster.dead_after_millis),
         cluster.default_voters
     );
     print_changed(what, connection.json, &changed, &text)

@@ -36,17 +36,36 @@ const MAP_LINES: usize = 4;
 const PIPE_WIDTH: usize = 100;
 /// A narrower terminal is treated as if it had this width.
 const MIN_TERMINAL_WIDTH: usize = 40;
-/// The width of a node's line without the columns HEALTH and MODE, which come from the cluster's directory.
+/// The width of a node's line without the *directory columns*, HEALTH and MODE. Only a cluster with a directory has those.
 const NODE_LINE_WIDTH: usize = 78;
-/// The symbol, colour and name of each [`Health`], indexed by its value.
-const HEALTH_STYLES: [(&str, AnsiColors, &str); 6] = [
-    ("·", AnsiColors::Green, "well"),
-    ("m", AnsiColors::Cyan, "member missing"),
-    ("L", AnsiColors::Yellow, "lagging"),
-    ("Q", AnsiColors::BrightBlue, "quota"),
-    ("D", AnsiColors::Magenta, "damaged"),
-    ("X", AnsiColors::BrightRed, "no leader"),
+/// The style of each [`Health`], indexed by its value. The values are ordered from good to bad.
+const HEALTH_STYLES: [HealthStyle; 6] = [
+    HealthStyle::new("·", AnsiColors::Green, "well"),
+    HealthStyle::new("m", AnsiColors::Cyan, "member missing"),
+    HealthStyle::new("L", AnsiColors::Yellow, "lagging"),
+    HealthStyle::new("Q", AnsiColors::BrightBlue, "quota"),
+    HealthStyle::new("D", AnsiColors::Magenta, "damaged"),
+    HealthStyle::new("X", AnsiColors::BrightRed, "no leader"),
 ];
+
+/// How the screen shows one health state of a group.
+#[derive(Clone, Copy)]
+struct HealthStyle {
+    /// The character in the health map.
+    symbol: &'static str,
+    colour: AnsiColors,
+    name: &'static str,
+}
+
+impl HealthStyle {
+    const fn new(symbol: &'static str, colour: AnsiColors, name: &'static str) -> Self {
+        Self {
+            symbol,
+            colour,
+            name,
+        }
+    }
+}
 
 /// The arguments of `multiraft top`.
 #[derive(Debug, Clone, Args)]
@@ -152,10 +171,12 @@ fn draw(view: &Result<View, Failure>) -> Result<(), Failure> {
 }
 
 /// Escapes the text, and gives it the colour of `health` if standard output supports colours.
+///
+/// Text that is not about a group uses these colours too: `Health::NoLeader` gives the red of all failures.
 fn paint(health: Health, text: &str) -> String {
     escaped(text)
         .if_supports_color(Stream::Stdout, |text| {
-            text.color(HEALTH_STYLES[health as usize].1)
+            text.color(HEALTH_STYLES[health as usize].colour)
         })
         .to_string()
 }
@@ -246,6 +267,7 @@ fn backup_line(nodes: &[Node]) -> Option<String> {
     ))
 }
 
+/// Formats the header of the node lines. `directory_columns` has the titles HEALTH and MODE, or is empty without a directory.
 fn node_header(directory_columns: &str, width: usize) -> String {
     let sizes = optional_sizes(["MEMORY", "LOG"], directory_columns, width);
     format!("NODE  {directory_columns}STATE     GROUPS   LEADS    CPU{sizes}   DISK FREE  CERT")
@@ -261,7 +283,8 @@ fn optional_sizes([memory, log]: [&str; 2], directory_columns: &str, width: usiz
 
 /// Formats a node's line. `directory_columns` is inserted after the node's id.
 fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
-    if !node.silence.is_empty() {
+    let is_responding = node.silence.is_empty();
+    if !is_responding {
         return paint(
             Health::NoLeader,
             &clipped(
@@ -276,6 +299,7 @@ fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
     let log = node.log.unwrap_or_default();
     let [memory, log_size, free] = [node.memory_bytes, log.file_bytes, log.free_bytes]
         .map(|bytes| ByteSize(bytes).to_string());
+    let cpu_percent = node.cores * 100.0;
     let sizes = optional_sizes([&memory, &log_size], directory_columns, width);
     format!(
         "{:>4}  {directory_columns}{:<9}{:>7}{:>8}{:>6.0}%{sizes}{free:>12}  {}",
@@ -283,7 +307,7 @@ fn node_line(node: &Node, directory_columns: &str, width: usize) -> String {
         node.condition().as_str_name().to_lowercase(),
         node.groups,
         node.leads,
-        node.cores * 100.0,
+        cpu_percent,
         node.certificate_days
             .map_or("-".to_owned(), |days| format!("{days}d")),
     )
@@ -295,7 +319,7 @@ fn health_map(groups: &[Health], width: usize) -> Vec<String> {
     let mut sorted = groups.to_vec();
     sorted.sort_unstable();
     let counts = sorted.chunk_by(|a, b| a == b).rev().map(|equal_states| {
-        let (symbol, _, name) = HEALTH_STYLES[equal_states[0] as usize];
+        let HealthStyle { symbol, name, .. } = HEALTH_STYLES[equal_states[0] as usize];
         paint(
             equal_states[0],
             &format!("{symbol} {} {name}", equal_states.len()),
@@ -314,12 +338,34 @@ fn health_map(groups: &[Health], width: usize) -> Vec<String> {
         groups
             .iter()
             .max()
-            .map(|&worst| paint(worst, HEALTH_STYLES[worst as usize].0))
+            .map(|&worst| paint(worst, HEALTH_STYLES[worst as usize].symbol))
     };
     let lines = groups
         .chunks(groups_per_cell * width)
         .map(|line| line.chunks(groups_per_cell).filter_map(cell).collect());
     std::iter::once(header).chain(lines).collect()
+}
+
+/// Formats a metric as its name, its latest value and a bar chart. `values` is ordered newest first, and the chart oldest first.
+fn chart_line(name: &str, values: &[f32], width: usize) -> String {
+    // The name, the latest value and the spaces take 26 columns.
+    let visible_values = &values[..values.len().min(width - 26)];
+    // The range from 0 to the largest visible value is divided into eight levels, with one bar character each.
+    let level_height = visible_values.iter().copied().fold(0.0, f32::max) / 8.0;
+    // A value gets the bar of the highest level whose lower bound it exceeds. The value 0 gets a space.
+    let bar = |value: &f32| {
+        "▁▂▃▄▅▆▇█"
+            .chars()
+            .zip(0_u8..)
+            .filter(|(_, level)| *value > level_height * f32::from(*level))
+            .last()
+            .map_or(' ', |(bar, _)| bar)
+    };
+    format!(
+        "{name:<14}{:>10.1}  {}",
+        values.first().unwrap_or(&0.0),
+        visible_values.iter().rev().map(bar).collect::<String>()
+    )
 }
 
 /// Returns a bar chart for each metric, the busiest groups, and the latest events.
@@ -337,26 +383,7 @@ fn activity(activity: &Activity, width: usize) -> Vec<String> {
         ("p99 ms", series.p99),
         ("entries/fsync", entries_per_fsync),
     ];
-    let mut lines = Vec::from(rows.map(|(name, values)| {
-        // The values are ordered newest first. The name, the latest value and the spaces take 26 columns.
-        let visible_values = &values[..values.len().min(width - 26)];
-        // A bar has one of eight heights.
-        let level_height = visible_values.iter().copied().fold(0.0, f32::max) / 8.0;
-        // The bar is the tallest character whose level is below the value, or a space for 0.
-        let bar = |value: &f32| {
-            "▁▂▃▄▅▆▇█"
-                .chars()
-                .zip(0_u8..)
-                .filter(|(_, level)| *value > level_height * f32::from(*level))
-                .last()
-                .map_or(' ', |(bar, _)| bar)
-        };
-        format!(
-            "{name:<14}{:>10.1}  {}",
-            values.first().unwrap_or(&0.0),
-            visible_values.iter().rev().map(bar).collect::<String>()
-        )
-    }));
+    let mut lines = Vec::from(rows.map(|(name, values)| chart_line(name, &values, width)));
     // `units` is the group's load in request units per second, the measure that rate limits use.
     let busiest = activity.busiest.iter().map(|load| {
         let group = group_name(load.group_id, &load.name);

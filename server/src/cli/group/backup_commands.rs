@@ -82,6 +82,8 @@ impl BumpArgs {
 }
 
 /// A function that prints the result once the imported group runs. Its `&str` is the start of the message, to which it appends details.
+///
+/// The caller chooses the function, because the older subcommand `multiraft import` has a different output.
 pub(in crate::cli) type PrintImportResult =
     fn(&ImportArgs, &str, &ImportResponse) -> Result<(), Failure>;
 
@@ -89,19 +91,20 @@ pub(in crate::cli) type PrintImportResult =
 pub(in crate::cli) async fn import(
     args: ImportArgs,
     bump: BumpArgs,
-    print_import_result: PrintImportResult,
+    print_result: PrintImportResult,
 ) -> Result<(), Failure> {
-    let imported = import_and_follow(args, bump.amount()?, print_import_result).await;
+    let imported = import_and_follow(args, bump.amount()?, print_result).await;
     imported.map_err(Failure::loud)
 }
 
+/// Prints the result in the format of `group import`.
 pub(super) fn print_import_result(
     args: &ImportArgs,
-    text: &str,
+    message_start: &str,
     response: &ImportResponse,
 ) -> Result<(), Failure> {
     let backup = response.backup.clone().unwrap_or_default();
-    let text = format!("{text}: {}", describe(&backup));
+    let text = format!("{message_start}: {}", describe(&backup));
     print_response("import", args.connection.json, &backup, &text)
 }
 
@@ -109,8 +112,10 @@ pub(super) fn print_import_result(
 async fn import_and_follow(
     args: ImportArgs,
     bump_revision: u64,
-    print_import_result: PrintImportResult,
+    print_result: PrintImportResult,
 ) -> Result<(), Failure> {
+    // `NewGroup::run` drives the import through the closures below. It calls `upload_snapshot`, then `on_started`, and then
+    // `on_joined` for each further member. With `--follow`, `copy_changes` runs while those members join.
     let new_group = NewGroup::connect(args.group.clone(), args.connection.options()).await?;
     let source = args.source.source()?;
     let upload_snapshot = async |importer: Importer, group_id, mut options: ImportOptions| {
@@ -123,19 +128,19 @@ async fn import_and_follow(
     };
     let (group, first_endpoint) = (&args.group, new_group.client.endpoint());
     let text = format!("group {group} runs at {first_endpoint} with the state of {source_name}");
-    let on_started = |response: &ImportResponse| print_import_result(&args, &text, response);
+    let on_started = |response: &ImportResponse| print_result(&args, &text, response);
     // Output errors are ignored: the import must continue even if standard output is closed.
     let on_joined = |node_id| {
         if !args.connection.json {
             print_line(&format!("node {node_id} is in group {group}")).ok();
         }
     };
-    let user = args.source.from_user.clone();
+    let etcd_user = args.source.from_user.clone();
     let copy_changes = async |target, leases, from_revision| {
         follow(&args, target, source.clone(), leases, from_revision).await
     };
-    let following = args.follow.then_some((user, copy_changes));
-    Box::pin(new_group.run(upload_snapshot, on_started, on_joined, following)).await // boxed, because the future is large
+    let follow_step = args.follow.then_some((etcd_user, copy_changes));
+    Box::pin(new_group.run(upload_snapshot, on_started, on_joined, follow_step)).await // boxed, because the future is large
 }
 
 /// Copies the source etcd's changes until a signal arrives and the group has caught up. A second signal aborts.
@@ -150,12 +155,13 @@ async fn follow(
 ) -> Result<(), Failure> {
     let mut signals = StopSignals::new().map_err(|error| Failure::node("import", error))?;
     let (group, json) = (&args.group, args.connection.json);
+    // This `Follower` is an ordinary client that replays the changes, and not a Raft follower.
     let mut follower = Follower::new(target, group.clone(), source, leases).await?;
     if !json {
         // Output errors are ignored: the group needs the changes even if standard output is closed.
-        follower.on_progress = |revision, behind| match behind {
+        follower.on_progress = |revision, lag| match lag {
             0 => drop(print_line(&format!("revision {revision}, nothing behind"))),
-            _ => drop(print_line(&format!("revision {revision}, {behind} behind"))),
+            _ => drop(print_line(&format!("revision {revision}, {lag} behind"))),
         };
     }
     let stop = Arc::clone(&follower.stop);
@@ -166,6 +172,7 @@ async fn follow(
             revision = &mut following => break revision?,
         }
     };
+    // The JSON output reuses the message `Backup`, with only its revision set.
     let final_state = Backup {
         revision,
         ..Backup::default()

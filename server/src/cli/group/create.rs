@@ -15,7 +15,9 @@ use multiraft_server_service::config::values::parse_group;
 use super::policy_args::PolicyArgs;
 use super::set::{await_port, set_port};
 use crate::cli::output::{print_message, print_note, print_response};
-use crate::cli::record_text::{group_title, lines, placement_text, print_changed, print_warnings};
+use crate::cli::record_text::{
+    group_title, line_per_group, placement_text, print_changed, print_warnings,
+};
 use crate::cli::{CreateArgs, Failure};
 
 /// Further flags of `group create`. They are separate, because a new field in the public [`CreateArgs`] would break its users.
@@ -39,10 +41,11 @@ pub(crate) struct CreateFlags {
 }
 
 pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), Failure> {
-    let mut unique_names = BTreeSet::new();
+    // A group that is named twice is created once.
+    let mut seen_names = BTreeSet::new();
     let requested = std::iter::once(&args.group).chain(&flags.more);
     let requested: Vec<&GroupRef> = requested
-        .filter(|group| unique_names.insert(group.to_string()))
+        .filter(|group| seen_names.insert(group.to_string()))
         .collect();
     // A group is placed by hand if the operator lists its nodes, or gives it an id instead of a name.
     let has_nodes = !(args.nodes.is_empty() && args.members.is_empty());
@@ -54,14 +57,20 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     }
     flags.policy.warn_of_missing_unit();
     let options = args.connection.options();
-    // `--zones` and the policy flags (such as `--quota`) need a directory. Otherwise `directory` is `None` if the cluster has none.
     let directory = match flags.zones {
+        // `--zones` needs a directory.
         Some(_) => Some(Directory::connect("create", &options).await?),
-        // Groups that are placed by hand and have no settings work without a directory, so `if_any` ignores a failure to reach it.
+        // Groups that are placed by hand and have no policy need no directory. `if_any` returns `None` after any failure.
         None if flags.policy.is_empty() && requested.iter().all(is_placed_by_hand) => {
             Directory::if_any("create", &options).await
         }
-        None => flags.policy.directory("create", &args.connection).await?,
+        // A policy flag, such as `--quota`, needs a directory. Without such a flag, a cluster that has no directory gives `None`.
+        None => {
+            flags
+                .policy
+                .connect_to_directory("create", &args.connection)
+                .await?
+        }
     };
     let (by_hand, planned): (Vec<_>, Vec<_>) = requested
         .into_iter()
@@ -91,7 +100,8 @@ async fn create_planned(
     args: &CreateArgs,
     flags: &CreateFlags,
 ) -> Result<(), Failure> {
-    let mut settings = flags.policy.update(&args.group, flags.port);
+    // The update request is not sent. It only converts the flags into the fields that the create request has too.
+    let mut settings = flags.policy.to_update_request(&args.group, flags.port);
     // An empty value removes a label, and a new group has none to remove.
     settings.labels.retain(|_, value| !value.is_empty());
     let request = CreateGroupsRequest {
@@ -113,10 +123,10 @@ async fn create_planned(
         "create",
         args.connection.json,
         &changed,
-        &lines(&changed.groups, placement_text),
+        &line_per_group(&changed.groups, placement_text),
     )?;
     match flags.port {
-        Some(port) => print_port(
+        Some(port) => print_port_message(
             args,
             &await_port(&args.group, port, &args.connection).await?,
         ),
@@ -148,9 +158,12 @@ async fn create_by_hand(
     if let Some(directory) = directory {
         apply_settings(directory, group, flags).await?;
     }
+    // With a directory, `apply_settings` has set the port already. Both `await_port` and `set_port` return the message to print.
     match (flags.port, directory) {
-        (Some(port), Some(_)) => print_port(args, &await_port(group, port, connection).await?),
-        (Some(port), None) => print_port(args, &set_port(group, port, connection).await?),
+        (Some(port), Some(_)) => {
+            print_port_message(args, &await_port(group, port, connection).await?)
+        }
+        (Some(port), None) => print_port_message(args, &set_port(group, port, connection).await?),
         (None, _) => printed,
     }
 }
@@ -175,14 +188,14 @@ async fn apply_settings(
         });
     }
     let changed = directory
-        .update_group(flags.policy.update(group, flags.port))
+        .update_group(flags.policy.to_update_request(group, flags.port))
         .await?;
     print_warnings(&changed.warnings);
     Ok(())
 }
 
 /// Prints the message about the group's dedicated port, unless the output is JSON.
-fn print_port(args: &CreateArgs, text: &str) -> Result<(), Failure> {
+fn print_port_message(args: &CreateArgs, text: &str) -> Result<(), Failure> {
     if args.connection.json {
         Ok(())
     } else {

@@ -17,7 +17,7 @@ use multiraft_server_client::GroupRef;
 use multiraft_server_service::config::values::parse_group;
 use serde_json::json;
 
-use self::destination::{Existing, Staged};
+use self::destination::{IfExists, Staged};
 use self::formats::{Bundle, Format};
 use crate::certs::credentials::{Request, Signed, Signer};
 use crate::certs::tenant::ClusterAuthority;
@@ -116,12 +116,15 @@ impl CredentialsArgs {
     /// Returns the CA that signs the new certificate, or `None` if the command only revokes.
     fn signer(&self) -> Result<Option<Signer>, Failure> {
         if self.has_own_authority() {
-            let ca = self.connection.cacert.clone().ok_or_else(|| Failure::Usage {
+            let nodes_ca = self.connection.cacert.clone().ok_or_else(|| Failure::Usage {
                 message: "a tenant with its own authority gets the nodes' CA from --cacert: give that flag".to_owned(),
             })?;
-            return Ok(Some(Signer::Own(ca)));
+            // The tenant's own CA is created later. `Signer::Own` only holds the CA with which the tenant verifies the nodes.
+            return Ok(Some(Signer::Own(nodes_ca)));
         }
-        if self.revoke_older && !self.rotate && self.format.is_none() && self.out.is_none() {
+        let only_revokes =
+            self.revoke_older && !self.rotate && self.format.is_none() && self.out.is_none();
+        if only_revokes {
             return Ok(None);
         }
         let authority = ClusterAuthority::open(&self.dir).inspect_err(|_| {
@@ -147,7 +150,7 @@ impl CredentialsArgs {
                 "this format takes one --address, such as that of a load balancer",
             ));
         }
-        let url = |address: &Address| format!("https://{}", address.0);
+        let url = |address: &Address| format!("https://{}", address.host_and_port);
         if !self.address.is_empty() {
             return Ok(self.address.iter().map(url).collect());
         }
@@ -169,44 +172,51 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         days: args.days,
         on_warnings: print_warnings,
     };
-    let (mut files, mut text) = (Vec::new(), Vec::new());
-    // `Request::run` calls `stage` to prepare the output before it changes the cluster. It calls `publish` afterwards, to deliver
-    // that output. `Failure::loud` reports a closed pipe as a failure, because the credentials were then not delivered.
-    let publish = |staged: Staged, group: &GroupRecord, generation| {
-        let (title, instructions) = (group_title(group), staged.usage());
-        text.push(format!(
-            "{title}: credentials of generation {generation}{instructions}"
+    let (mut files, mut messages) = (Vec::new(), Vec::new());
+    // `Request::run` signs the certificate, calls `stage` to prepare the output, changes the cluster, and then calls `publish` to
+    // deliver that output.
+    let stage = |group: &GroupRecord, signed| stage_output(group, signed, urls, &args);
+    let publish = |output: Staged, group: &GroupRecord, generation| {
+        let (title, report) = (group_title(group), output.report());
+        messages.push(format!(
+            "{title}: credentials of generation {generation}{report}"
         ));
-        files = staged.publish().map_err(Failure::loud)?;
+        // `Failure::loud` reports a closed pipe as a failure, because the credentials were then not delivered.
+        files = output.publish().map_err(Failure::loud)?;
         Ok(())
     };
-    let stage = |group: &GroupRecord, signed| stage(group, signed, urls, &args);
-    // `group` is the record from before the change, and `generation` is the newest generation.
-    let (group, generation) = request.run(args.signer()?, stage, publish).await?;
-    let mut oldest_generation = group
+    // `group` is the record from before the change.
+    let (group, newest_generation) = request.run(args.signer()?, stage, publish).await?;
+    let mut oldest_valid_generation = group
         .policy
         .unwrap_or_default()
         .oldest_credential_generation;
     if args.revoke_older {
-        oldest_generation = generation;
-        text.push(match generation {
+        oldest_valid_generation = newest_generation;
+        messages.push(match newest_generation {
             0 => format!(
                 "{} has only generation 0, which stays valid: --rotate issues the next one",
                 group_title(&group)
             ),
             _ => format!(
-                "{} refuses credentials before generation {generation}",
+                "{} refuses credentials before generation {newest_generation}",
                 group_title(&group)
             ),
         });
     }
     if args.is_to_stdout() {
-        // The text includes YAML, so it must not be wrapped.
-        print_unwrapped_note(&text.join("\n"));
+        // The Secrets are on standard output, so the messages go to standard error. They include YAML, which must not be wrapped.
+        print_unwrapped_note(&messages.join("\n"));
         return Ok(());
     }
-    let json = json!({"groupId": group.group_id, "tenantId": group.tenant_id, "generation": generation, "oldestGeneration": oldest_generation, "files": files});
-    print_either(args.connection.json, &json, &text.join("\n"))
+    let json = json!({
+        "groupId": group.group_id,
+        "tenantId": group.tenant_id,
+        "generation": newest_generation,
+        "oldestGeneration": oldest_valid_generation,
+        "files": files,
+    });
+    print_either(args.connection.json, &json, &messages.join("\n"))
 }
 
 /// Warns about two likely mistakes: nodes that do not check client certificates, and a Kamaji group whose history is never
@@ -232,7 +242,7 @@ fn warn_of_settings(group: &GroupRecord, args: &CredentialsArgs) {
 }
 
 /// Renders the credentials in the chosen format, and prepares their files or their text for standard output.
-fn stage(
+fn stage_output(
     group: &GroupRecord,
     signed: Signed,
     urls: Vec<String>,
@@ -249,9 +259,9 @@ fn stage(
         .clone()
         .unwrap_or_else(|| Path::new("credentials").join(&name));
     let bundle = Bundle {
-        ca: destination::read_certificates(&signed.ca)?,
+        nodes_ca: destination::read_certificates(&signed.ca)?,
         client: signed.client,
-        authority: signed.own.map(|own| own.files),
+        own_authority: signed.own.map(|own| own.files),
         urls,
         name: args.cluster_name.clone().unwrap_or(name),
         namespace: args.namespace.clone(),
@@ -260,10 +270,10 @@ fn stage(
     if args.is_to_stdout() {
         return Ok(Staged::for_stdout(&rendered, args.connection.json));
     }
-    let existing = if args.force || args.rotate {
-        Existing::Replace
+    let if_exists = if args.force || args.rotate {
+        IfExists::Replace
     } else {
-        Existing::Refuse
+        IfExists::Refuse
     };
-    Staged::files(rendered, &out, existing)
+    Staged::for_files(rendered, &out, if_exists)
 }

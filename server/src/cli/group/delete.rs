@@ -13,7 +13,9 @@ use multiraft_server_client::{GroupRef, groups};
 use multiraft_server_service::config::values::parse_group;
 
 use crate::cli::output::{print_line, print_response};
-use crate::cli::record_text::{group_title, lines, placement_text, print_changed, time_until};
+use crate::cli::record_text::{
+    group_title, line_per_group, placement_text, print_changed, time_until,
+};
 use crate::cli::{ConnectionArgs, DeleteArgs, Failure};
 
 /// The arguments of `multiraft group undelete`.
@@ -114,6 +116,6 @@ pub(super) async fn undelete(args: UndeleteArgs) -> Result<(), Failure> {
         "undelete",
         args.connection.json,
         &changed,
-        &lines(&changed.groups, placement_text),
+        &line_per_group(&changed.groups, placement_text),
     )
 }

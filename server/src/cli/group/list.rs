@@ -13,9 +13,10 @@ use multiraft_server_client::text::{ids_text, members_text};
 use serde_json::Value;
 
 use crate::cli::output::{json_line, print_line, print_message, print_note};
-use crate::cli::record_text::{move_text, settings, time_until};
+use crate::cli::record_text::{move_text, setting_texts, time_until};
 use crate::cli::status_table::{
-    NO_GROUPS, OPTIONAL_IN_LIST, leader_text, list_table, newest_replicas, usage,
+    NO_GROUPS, OPTIONAL_LIST_COLUMNS, group_list_table, leader_text, newest_replicas,
+    size_and_quota,
 };
 use crate::cli::table::{fitted, table};
 use crate::cli::{Failure, GroupListArgs, escape, status_commands};
@@ -33,12 +34,13 @@ pub(crate) struct ListFlags {
 
 pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Failure> {
     let options = args.connection.options();
+    // `--deleted` needs a directory, so a failure to reach it is then an error.
     let directory = if flags.deleted {
         Directory::connect("list", &options).await?
     } else if let Some(directory) = Directory::if_any("list", &options).await {
         directory
     } else {
-        return status_commands::show(&args.connection, &[], list_table).await;
+        return status_commands::show_endpoints(&args.connection, &[], group_list_table).await;
     };
     let request = ListGroupsRequest {
         groups: Vec::new(),
@@ -59,7 +61,7 @@ pub(super) async fn list(args: GroupListArgs, flags: ListFlags) -> Result<(), Fa
     let rows: Vec<Row> = listing.groups.drain(..).map(with_replica).collect();
     if args.connection.json {
         let endpoint_status = directory.client().status(&[]).await?;
-        return print_line(&json(endpoint_status, &listing, &rows)?.to_string());
+        return print_line(&json_output(endpoint_status, &listing, &rows)?.to_string());
     }
     print_message(&table_text(&rows))
 }
@@ -77,7 +79,7 @@ fn table_text(rows: &[Row]) -> String {
         let port = [port, replica.map_or(0, |replica| replica.port)]
             .into_iter()
             .find(|port| *port != 0);
-        let [size, quota] = replica.map(usage).unwrap_or_default();
+        let [size, quota] = replica.map(size_and_quota).unwrap_or_default();
         table.add_row([
             record.group_id.to_string(),
             escape(record.name.as_bytes()),
@@ -88,13 +90,13 @@ fn table_text(rows: &[Row]) -> String {
             replica.map_or("unknown".to_owned(), leader_text),
             port.map(|port| port.to_string()).unwrap_or_default(),
             state_text(record),
-            settings(record).join(", "),
+            setting_texts(record).join(", "),
             size,
             quota,
         ]);
     }
     // If the table is too wide for the terminal, its optional columns are hidden.
-    fitted(table, &OPTIONAL_IN_LIST)
+    fitted(table, &OPTIONAL_LIST_COLUMNS)
 }
 
 /// Formats the group's state. A "pinned" group is never moved automatically. A "purged" group is deleted, and its data is erased.
@@ -109,23 +111,23 @@ fn state_text(record: &GroupRecord) -> String {
     }
 }
 
-/// Builds the JSON output. It extends the status of the connected node (the endpoint), so that it has the same shape as in a cluster
-/// without a directory.
+/// Builds the JSON output, which has the same shape as in a cluster without a directory: that of the connected node's status.
 ///
-/// The output includes all groups and nodes, and each group also has the fields of its record. A group without a replica on the
-/// endpoint has only those status fields that apply to the whole group.
-fn json(
+/// The fields of `listing` are added to that status, and its list of groups is replaced by one object for each row. Such an object
+/// has the fields of the group's record and of a replica's status. The replica is the connected node's own, if it has one.
+/// Otherwise it is the row's replica, reduced to the fields that apply to the whole group.
+fn json_output(
     mut endpoint_status: StatusResponse,
     listing: &ListGroupsResponse,
     rows: &[Row],
 ) -> Result<Value, Failure> {
-    let local_replicas = std::mem::take(&mut endpoint_status.groups).into_iter();
-    let mut local_replicas: BTreeMap<u32, GroupStatus> = local_replicas
+    let endpoint_replicas = std::mem::take(&mut endpoint_status.groups).into_iter();
+    let mut endpoint_replicas: BTreeMap<u32, GroupStatus> = endpoint_replicas
         .map(|replica| (replica.group_id, replica))
         .collect();
     let mut groups = Vec::new();
     for (record, replica) in rows {
-        let remote_replica = replica.map(|replica| GroupStatus {
+        let group_wide_status = replica.map(|replica| GroupStatus {
             term: replica.term,
             leader_id: replica.leader_id,
             commit_index: replica.commit_index,
@@ -135,12 +137,12 @@ fn json(
             quota_bytes: replica.quota_bytes,
             ..GroupStatus::default()
         });
-        let replica = local_replicas
+        let status = endpoint_replicas
             .remove(&record.group_id)
-            .or(remote_replica)
+            .or(group_wide_status)
             .unwrap_or_default();
         groups.push(merged(&[
-            json_line("list", &replica)?,
+            json_line("list", &status)?,
             json_line("list", record)?,
         ]));
     }

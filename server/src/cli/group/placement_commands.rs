@@ -16,7 +16,9 @@ use multiraft_server_service::config::values::parse_group;
 
 use crate::cli::output::print_response;
 use crate::cli::progress::{WaitArgs, show_progress};
-use crate::cli::record_text::{group_title, lines, placement_text, print_changed, print_warnings};
+use crate::cli::record_text::{
+    group_title, line_per_group, placement_text, print_changed, print_warnings,
+};
 use crate::cli::{ConnectionArgs, Failure, consent};
 
 /// Upper bound for the concurrent calls of `group manage`. Each call waits until all nodes have applied its change.
@@ -94,7 +96,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
     let mut changed = directory.update_group(request).await?;
     print_warnings(&changed.warnings);
     let text = if args.wait.no_wait {
-        lines(&changed.groups, |group| {
+        line_per_group(&changed.groups, |group| {
             format!("{} moves to {}", group_title(group), nodes_phrase(&args.to))
         })
     } else {
@@ -104,7 +106,7 @@ pub(super) async fn move_group(args: MoveArgs) -> Result<(), Failure> {
                 .wait_until_moved(group.group_id, &destination, progress)
                 .await?;
         }
-        lines(&changed.groups, placement_text)
+        line_per_group(&changed.groups, placement_text)
     };
     print_response("move", args.connection.json, &changed, &text)
 }
@@ -147,7 +149,7 @@ pub(super) async fn manage(args: ManageArgs) -> Result<(), Failure> {
     combined.warnings.extend(warnings);
     let text = match combined.groups.len() {
         0 if groups.is_empty() => "no group is pinned".to_owned(),
-        _ => lines(&combined.groups, |group| {
+        _ => line_per_group(&combined.groups, |group| {
             format!("{} is managed by the planner", group_title(group))
         }),
     };
@@ -169,7 +171,7 @@ pub(super) async fn pin(args: PinArgs) -> Result<(), Failure> {
         ..UpdateGroupRequest::default()
     };
     let changed = directory.update_group(request).await?;
-    let text = lines(&changed.groups, |group| {
+    let text = line_per_group(&changed.groups, |group| {
         format!(
             "{} is pinned to {}",
             group_title(group),

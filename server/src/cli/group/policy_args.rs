@@ -14,7 +14,7 @@ use crate::cli::parsers::parse_voters;
 use crate::cli::record_text::parse_millis;
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
-/// The value of a setting: either specific to one group, or the word `default`, which selects the nodes' own setting.
+/// The value of a flag: either a value for this group alone, or the word `default`, which makes the group use the nodes' setting.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Choice<T> {
     Specific(T),
@@ -50,18 +50,18 @@ pub(crate) struct PolicyArgs {
     /// The storage quota, as in 8GiB.
     ///
     /// 0 means no limit. With `default`, the nodes' --group-quota applies.
-    #[arg(long, value_name = "SIZE", value_parser = |text: &str| choice(text, parse_quota))]
+    #[arg(long, value_name = "SIZE", value_parser = |text: &str| parse_choice(text, parse_quota))]
     quota: Option<Choice<u64>>,
     /// The rate limit at each replica, in request units (about one small put) per second.
     ///
     /// 0 means no limit. With `default`, the nodes' --group-rate applies.
-    #[arg(long, value_name = "UNITS", value_parser = |text: &str| choice(text, parse_rate))]
+    #[arg(long, value_name = "UNITS", value_parser = |text: &str| parse_choice(text, parse_rate))]
     rate: Option<Choice<u32>>,
     /// The amount of history to keep: a duration, as in 5m, or a number of revisions, as in 1000rev.
     ///
     /// A number without a unit counts revisions, and gets a warning.
     /// 0 keeps all history. With `default`, the nodes' --auto-compaction-retention applies.
-    #[arg(long, value_name = "TIME|REVISIONS", value_parser = |text: &str| choice(text, parse_retention))]
+    #[arg(long, value_name = "TIME|REVISIONS", value_parser = |text: &str| parse_choice(text, parse_retention))]
     retention: Option<Choice<RetentionArg>>,
     /// A label for operators and their tools.
     ///
@@ -87,7 +87,7 @@ impl PolicyArgs {
     /// Connects to the cluster's directory. `what` names the command in error messages.
     ///
     /// In a cluster without a directory, the result is an error if any of these flags is given, and otherwise `None`.
-    pub(super) async fn directory(
+    pub(super) async fn connect_to_directory(
         &self,
         what: &'static str,
         connection: &ConnectionArgs,
@@ -101,7 +101,11 @@ impl PolicyArgs {
 
     /// Builds the update request from the flags. `port` is the group's dedicated client port: `None` leaves it unchanged, and 0
     /// removes it.
-    pub(super) fn update(&self, group: &GroupRef, port: Option<u16>) -> UpdateGroupRequest {
+    pub(super) fn to_update_request(
+        &self,
+        group: &GroupRef,
+        port: Option<u16>,
+    ) -> UpdateGroupRequest {
         let mut unset = Vec::new();
         let port = port.map(|port| {
             if port == 0 {
@@ -111,11 +115,11 @@ impl PolicyArgs {
             }
         });
         let policy = Policy {
-            quota_bytes: specific_value(self.quota, Setting::Quota, &mut unset),
-            rate: specific_value(self.rate, Setting::Rate, &mut unset),
-            retention: specific_value(self.retention, Setting::Retention, &mut unset)
+            quota_bytes: value_or_unset(self.quota, Setting::Quota, &mut unset),
+            rate: value_or_unset(self.rate, Setting::Rate, &mut unset),
+            retention: value_or_unset(self.retention, Setting::Retention, &mut unset)
                 .map(RetentionArg::retention),
-            port: specific_value(port, Setting::Port, &mut unset)
+            port: value_or_unset(port, Setting::Port, &mut unset)
                 .unwrap_or_default()
                 .into(),
             ..Policy::default()
@@ -131,8 +135,9 @@ impl PolicyArgs {
     }
 }
 
-/// Returns the group-specific value, if one was given. For `default`, adds the setting to `unset`, the list of settings to reset.
-fn specific_value<T>(
+/// Returns the flag's value, or `None` if the flag is absent or `default`. For `default`, also adds `setting` to `unset`, which is
+/// the request's list of settings to reset.
+fn value_or_unset<T>(
     choice: Option<Choice<T>>,
     setting: Setting,
     unset: &mut Vec<i32>,
@@ -147,7 +152,7 @@ fn specific_value<T>(
 }
 
 /// Parses the word `default`, or else a specific value with `parse`.
-fn choice<T>(text: &str, parse: fn(&str) -> Result<T, String>) -> Result<Choice<T>, String> {
+fn parse_choice<T>(text: &str, parse: fn(&str) -> Result<T, String>) -> Result<Choice<T>, String> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("default") {
         return Ok(Choice::Default);

@@ -19,16 +19,14 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
         return print_message(&plan_text(plan));
     };
     let response = recovery.execute(confirm).await?;
-    // `plan.best` is the index of the survivor with the most complete log, which becomes the leader. Each survivor is a pair of a
-    // node id and a status.
-    //
-    // In the message, an "enrolled" node is one that is registered in the cluster's metadata group. If the recovery removes a replica
-    // from such a node, the node first exports the replica's data to a file in its folder `outcasts`.
+    // `plan.best` is the index of the survivor with the most complete log, which becomes the leader.
+    let (new_leader, _) = &plan.survivors[plan.best];
+    // The last line of the message is about a node that the recovery has removed, but that is not really lost. If that node is
+    // "enrolled" (registered in the cluster's metadata group), it first exports the replica's data to its folder `outcasts`.
     let text = format!(
-        "node {} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
+        "node {new_leader} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
          were lost before any of them is started again: {}\nRecover their other groups first\n\
          An enrolled node that still runs keeps its writes for a day, in `outcasts` in its data directory: save those files first",
-        plan.survivors[plan.best].0,
         args.group,
         response.term,
         members_text(&response.members),
@@ -48,10 +46,10 @@ fn plan_text(plan: &Plan) -> String {
         )
     };
     let survivors: String = plan.survivors.iter().map(survivor_line).collect();
-    let (node, new_leader_replica) = &plan.survivors[plan.best];
+    let (new_leader, new_leader_replica) = &plan.survivors[plan.best];
     format!(
         "Plan for group {}, nothing is changed yet.\n{survivors}\
-         Node {node} goes on with its log up to entry {} and leads; the other survivors follow it.\n\
+         Node {new_leader} goes on with its log up to entry {} and leads; the other survivors follow it.\n\
          Removed from the group: {}.\n\
          ! WRITES THAT ONLY THE REMOVED NODES HAD ARE LOST, EVEN IF THEY WERE ACKNOWLEDGED.\n\
          ! A REMOVED NODE THAT STARTS AGAIN WITH ITS OLD DATA CAN FORM A SECOND GROUP: destroy its data.\n\

@@ -13,7 +13,7 @@ use multiraft_server_service::config::values::parse_group;
 use super::backup_commands::{BumpArgs, upload};
 use crate::cli::parsers::check_confirmed;
 use crate::cli::progress::show_progress;
-use crate::cli::record_text::{lines, placement_text, print_changed};
+use crate::cli::record_text::{line_per_group, placement_text, print_changed};
 use crate::cli::{Failure, ImportArgs};
 
 /// The flags of `group import` for a replacement.
@@ -43,18 +43,23 @@ pub(super) async fn replace(
 ) -> Result<(), Failure> {
     let group = &args.group;
     check_confirmed(group, flags.confirm.as_ref())?;
-    // The revision rises by at least `REVISION_GAP`, so that clients never see a revision of the old group again.
-    let (bump_revision, source) = (bump.amount()?.max(REVISION_GAP), args.source.source()?);
+    // The new group starts at least `REVISION_GAP` above the old group's highest revision, so that clients never see a revision twice.
+    let bump_revision = bump.amount()?.max(REVISION_GAP);
+    let source = args.source.source()?;
     let mut directory = Directory::connect("import", &args.connection.options()).await?;
-    let (old_group, _) = directory.group(group).await?;
+    let (old_group, _cluster_id) = directory.group(group).await?;
     let takeover = Takeover {
         target: Target::Live(old_group.clone()),
         is_forced: flags.force,
     };
-    // The last argument is a further lower bound for the old group's highest revision, such as one from a backup. 0 means none.
-    let options = takeover.options(&directory, bump_revision, 0).await?;
+    // A restore knows a revision of the old group from its backup. An import knows none, and relies on what the cluster reports.
+    let known_revision = 0;
+    let options = takeover
+        .options(&directory, bump_revision, known_revision)
+        .await?;
+    // The importer is the connected node, which receives the snapshot and starts the new group.
     let importer = Importer::at(directory.client().clone()).await?;
-    let upload_snapshot = |id| upload(&importer, id, options, &args, &source);
+    let upload_snapshot = |group_id| upload(&importer, group_id, options, &args, &source);
     let progress = show_progress(format!("the import of group {group}"));
     let changed = takeover
         .run(&mut directory, importer.node(), upload_snapshot, progress)
@@ -62,7 +67,7 @@ pub(super) async fn replace(
     let first_revision = changed.groups.first().map_or(0, |new| new.first_revision);
     let text = format!(
         "{}\nIt has replaced group {}, at revision {first_revision}. etcd's users and `auth enable` are those of the snapshot",
-        lines(&changed.groups, placement_text),
+        line_per_group(&changed.groups, placement_text),
         old_group.group_id
     );
     print_changed("import", args.connection.json, &changed, &text)

@@ -12,7 +12,9 @@ use multiraft_server_service::config::values::parse_group;
 use super::delete::ForceArgs;
 use super::policy_args::PolicyArgs;
 use crate::cli::output::print_response;
-use crate::cli::record_text::{group_title, lines, print_changed, print_warnings, settings};
+use crate::cli::record_text::{
+    group_title, line_per_group, print_changed, print_warnings, setting_texts,
+};
 use crate::cli::{ConnectionArgs, Failure, RenameArgs, consent};
 
 /// The arguments of `multiraft group set`.
@@ -62,12 +64,12 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
         ));
     }
     policy.warn_of_missing_unit();
-    // Without a directory, only `--port` can be set. `policy.directory` fails if any other setting was given.
-    let Some(directory) = policy.directory("set", &connection).await? else {
+    // Without a directory, only `--port` can be set. `connect_to_directory` fails if any other setting was given.
+    let Some(directory) = policy.connect_to_directory("set", &connection).await? else {
         let text = set_port(&group, port.unwrap_or_default(), &connection).await?;
         return print_response("set", connection.json, &SetGroupPortResponse {}, &text);
     };
-    let request = policy.update(&group, port);
+    let request = policy.to_update_request(&group, port);
     // 0 means that `--voters` was not given. Fewer voters reduce fault tolerance, so the user is asked first.
     if request.voters != 0 {
         let risks =
@@ -78,7 +80,7 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
     print_warnings(&changed.warnings);
     let mut text = Vec::new();
     if !policy.is_empty() {
-        text.push(lines(&changed.groups, settings_text));
+        text.push(line_per_group(&changed.groups, summary_line));
     }
     if let Some(port) = port {
         text.push(await_port(&group, port, &connection).await?);
@@ -86,8 +88,11 @@ pub(super) async fn set(args: SetArgs) -> Result<(), Failure> {
     print_response("set", connection.json, &changed, &text.join("\n"))
 }
 
-fn settings_text(group: &GroupRecord) -> String {
-    let parts = [vec![format!("voters {}", group.voters)], settings(group)];
+fn summary_line(group: &GroupRecord) -> String {
+    let parts = [
+        vec![format!("voters {}", group.voters)],
+        setting_texts(group),
+    ];
     format!("{}: {}", group_title(group), parts.concat().join(", "))
 }
 
@@ -155,6 +160,6 @@ pub(super) async fn rename(args: RenameArgs, force_flag: ForceArgs) -> Result<()
         ..UpdateGroupRequest::default()
     };
     let changed = directory.update_group(request).await?;
-    let text = lines(&changed.groups, |group| renamed_text(group.group_id));
+    let text = line_per_group(&changed.groups, |group| renamed_text(group.group_id));
     print_changed("rename", json, &changed, &text)
 }

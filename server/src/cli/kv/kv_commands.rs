@@ -26,8 +26,10 @@ use crate::key_client::{KeyClient, revision_request};
 /// Upper bound for a value from standard input. The bound is above every node's request limit, so that a value that is too long
 /// normally gets the node's own error.
 const MAX_INPUT_BYTES: u64 = 64 << 20;
-/// In etcd's API, this range end means "no upper bound". As both key and range end, it selects all keys.
+/// In etcd's API, this range end means "no upper bound".
 pub(super) const NO_UPPER_BOUND: &[u8] = b"\0";
+/// The lowest possible key, because etcd's API has no empty key. The range from here to `NO_UPPER_BOUND` has all keys.
+pub(super) const LOWEST_KEY: &[u8] = b"\0";
 
 pub(in crate::cli) fn bytes_of(text: OsString) -> Bytes {
     Bytes::from(text.into_encoded_bytes())
@@ -48,14 +50,12 @@ fn prefix_end(prefix: &[u8]) -> Bytes {
 /// Returns the key and the range end that select a prefix. The empty prefix selects all keys.
 pub(super) fn prefix_range(prefix: Bytes) -> (Bytes, Bytes) {
     let end = prefix_end(&prefix);
-    (
-        if prefix.is_empty() {
-            Bytes::from_static(NO_UPPER_BOUND)
-        } else {
-            prefix
-        },
-        end,
-    )
+    let first_key = if prefix.is_empty() {
+        Bytes::from_static(LOWEST_KEY)
+    } else {
+        prefix
+    };
+    (first_key, end)
 }
 
 /// Reads a value from standard input, up to its end.
@@ -165,26 +165,26 @@ pub(in crate::cli) async fn del(args: DelArgs) -> Result<(), Failure> {
     print_response("del", args.keys.connection.json, &response, &text)
 }
 
-/// Returns the key and the range end for `get` and `watch`. Without a key, the range starts at the lowest key in the group.
+/// Returns the key and the range end for `get` and `watch`. An absent or empty key starts a range at the lowest key.
 fn optional_key_range(
     key: Option<OsString>,
     end: Option<OsString>,
-    prefix: bool,
+    is_prefix: bool,
 ) -> (Bytes, Bytes) {
     match key {
-        Some(key) if !key.is_empty() || prefix => {
-            key_range(bytes_of(key), end.map(bytes_of), prefix)
+        Some(key) if !key.is_empty() || is_prefix => {
+            key_range(bytes_of(key), end.map(bytes_of), is_prefix)
         }
         Some(_) | None => {
-            let unbounded = Bytes::from_static(NO_UPPER_BOUND);
-            (unbounded.clone(), end.map_or(unbounded, bytes_of))
+            let end = end.map_or(Bytes::from_static(NO_UPPER_BOUND), bytes_of);
+            (Bytes::from_static(LOWEST_KEY), end)
         }
     }
 }
 
 /// Returns the key and the range end for etcd's API. An empty range end selects a single key.
-fn key_range(key: Bytes, end: Option<Bytes>, prefix: bool) -> (Bytes, Bytes) {
-    if prefix {
+fn key_range(key: Bytes, end: Option<Bytes>, is_prefix: bool) -> (Bytes, Bytes) {
+    if is_prefix {
         prefix_range(key)
     } else {
         (key, end.unwrap_or_default())
@@ -240,19 +240,18 @@ pub(super) async fn watch(args: KeyWatchArgs) -> Result<(), Failure> {
             print_lines(events)?;
         }
         if response.canceled {
+            // `compact_revision` is the oldest revision that can still be watched, or 0 if compaction is not the cause.
+            let oldest_revision = response.compact_revision;
+            let message = if oldest_revision == 0 || !response.cancel_reason.is_empty() {
+                response.cancel_reason
+            } else {
+                format!(
+                    "the history before revision {oldest_revision} is gone: watch from there with --rev {oldest_revision}"
+                )
+            };
             return Err(Failure::Refused {
                 what: "watch",
-                // `compact_revision` is the oldest revision that can still be watched, or 0 if compaction is not the cause.
-                message: match response.compact_revision {
-                    oldest_revision
-                        if oldest_revision == 0 || !response.cancel_reason.is_empty() =>
-                    {
-                        response.cancel_reason
-                    }
-                    oldest_revision => format!(
-                        "the history before revision {oldest_revision} is gone: watch from there with --rev {oldest_revision}"
-                    ),
-                },
+                message,
             });
         }
     }

@@ -1,8 +1,10 @@
 //! Parses the comparisons and requests of `kv txn`. Their words are either unquoted ("bare") or quoted as in etcdctl.
 //!
-//! Releases of multiraft up to 0.3.0 took every character literally, including quotes. An argument is **ambiguous** if those
-//! releases accepted it, and etcdctl or this parser interprets it differently. A note on standard error then says how this parser
-//! has interpreted the argument.
+//! Releases of multiraft up to 0.3.0 took every character literally, including quotes. An argument that they accepted is
+//! **ambiguous** if etcdctl or this parser reads it differently. For example, `put "a" b` wrote the key `"a"` with its quotes, and now
+//! writes the key `a`. For an ambiguous argument, a note on standard error says how this parser has read it.
+//!
+//! The functions `parse_compare` and `parse_request` print that note. The `read_*` functions do the parsing, and print nothing.
 //!
 //! Invariants:
 //! - A word with malformed quotes stays literal.
@@ -15,7 +17,7 @@ use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
 };
 
-use super::kv_commands::{NO_UPPER_BOUND, prefix_range};
+use super::kv_commands::{LOWEST_KEY, NO_UPPER_BOUND, prefix_range};
 use super::quoting::split_quoted;
 use crate::cli::{escape, print_note};
 
@@ -24,9 +26,10 @@ const COMPARISON_QUOTES: &[char] = &['"', '\'', '`'];
 const REQUEST_QUOTES: &[char] = &['"', '\''];
 /// The comparison operators. The first match wins, so `<=` must come before its prefix `<`.
 const OPERATORS: [&str; 7] = ["==", "!=", "<=", ">=", "=", "<", ">"];
-/// The flags of `etcdctl put`. This parser treats them as part of a bare value.
+/// The flags of `etcdctl put`, which this parser does not support. They are an error after a quoted value, and part of a bare one.
 const PUT_FLAGS: [&str; 4] = ["--lease", "--prev-kv", "--ignore-value", "--ignore-lease"];
 
+// The error messages for malformed arguments.
 const COMPARISON_FORM: &str = "write TARGET(KEY) = VALUE, as in version(owner) = 0";
 const REQUEST_FORM: &str = "write put KEY VALUE, get KEY or del KEY";
 const RANGE_FORM: &str =
@@ -100,33 +103,39 @@ fn in_backticks(bytes: &[u8]) -> String {
 }
 
 fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
-    let (name, rest) = text.split_once('(').ok_or(COMPARISON_FORM)?;
+    let (target_name, rest) = text.split_once('(').ok_or(COMPARISON_FORM)?;
     let (key, rest) = split_compared_key(rest).ok_or(COMPARISON_FORM)?;
     let split =
         |operator: &'static str| Some((operator, rest.trim_start().strip_prefix(operator)?));
     let operator_and_operand = OPERATORS.into_iter().find_map(split);
     let (operator, operand) = operator_and_operand.ok_or(COMPARISON_FORM)?;
-    let (name, operand) = (name.trim(), Word::whole(operand.trim(), COMPARISON_QUOTES));
-    let target = target_named(name)?;
-    let (union, operand_text) = read_operand(target, operator, &operand)?;
+    let (target_name, operand) = (
+        target_name.trim(),
+        Word::whole(operand.trim(), COMPARISON_QUOTES),
+    );
+    let target = target_named(target_name)?;
+    let (api_operand, operand_text) = read_operand(target, operator, &operand)?;
 
     // Releases up to 0.3.0 did not have these operators, and read their second character as part of the operand.
     let is_new_operator = matches!(operator, "==" | "<=" | ">=");
     let is_ambiguous = if target == CompareTarget::Value {
         key.is_ambiguous || operand.is_ambiguous || is_new_operator
     } else {
-        // Earlier releases accepted only a bare decimal number here, so no other operand can be ambiguous.
-        let decimal = parse_number(&operand, 10).filter(|_| !operand.is_quoted && !is_new_operator);
+        // Those releases accepted only an old operator with a bare decimal number here, so nothing else can be ambiguous.
+        let was_accepted = !operand.is_quoted && !is_new_operator;
+        let decimal = parse_number(&operand, 10).filter(|_| was_accepted);
         // etcdctl prints lease ids in hexadecimal, so the user may have meant that base. A single digit is the same in both bases.
-        let may_be_hexadecimal = |id: i64| target == CompareTarget::Lease && id.unsigned_abs() > 9;
-        decimal.is_some_and(|id| key.is_ambiguous || may_be_hexadecimal(id))
+        let may_be_hexadecimal =
+            |number: i64| target == CompareTarget::Lease && number.unsigned_abs() > 9;
+        decimal.is_some_and(|number| key.is_ambiguous || may_be_hexadecimal(number))
     };
     // Earlier releases rejected these abbreviations, so an argument that uses one is never ambiguous.
-    let is_short_name = matches!(name, "val" | "ver" | "c" | "m");
+    let is_short_name = matches!(target_name, "val" | "ver" | "c" | "m");
     let note = format!(
         "compares the key {} by `{operator}` with {operand_text}",
         in_backticks(&key.bytes)
     );
+    // For `<=` and `>=`, `read_operand` has adjusted the operand.
     let result = match operator {
         "!=" => CompareResult::NotEqual,
         "<" | "<=" => CompareResult::Less,
@@ -139,7 +148,7 @@ fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
             target: target.into(),
             key: key.bytes,
             range_end: Bytes::new(),
-            target_union: Some(union),
+            target_union: Some(api_operand),
         },
         note: (is_ambiguous && !is_short_name).then_some(note),
     })
@@ -179,33 +188,33 @@ fn read_operand(
     operator: &str,
     operand: &Word,
 ) -> Result<(TargetUnion, String), String> {
-    let union: fn(i64) -> TargetUnion = match target {
+    let to_api_operand: fn(i64) -> TargetUnion = match target {
         CompareTarget::Value => return read_value_operand(operator, &operand.bytes),
         CompareTarget::Version => TargetUnion::Version,
         CompareTarget::Create => TargetUnion::CreateRevision,
         CompareTarget::Mod => TargetUnion::ModRevision,
         CompareTarget::Lease => TargetUnion::Lease,
     };
-    let typed_number = match target {
+    let given_number = match target {
         CompareTarget::Lease if operand.is_quoted => parse_number(operand, 16),
         CompareTarget::Lease => parse_number(operand, 10).or_else(|| parse_number(operand, 16)),
         _ => parse_number(operand, 10),
     };
-    let typed_number =
-        typed_number.ok_or_else(|| format!("{} is no number", in_backticks(&operand.bytes)))?;
+    let given_number =
+        given_number.ok_or_else(|| format!("{} is no number", in_backticks(&operand.bytes)))?;
     let bound = match operator {
-        "<=" => typed_number.checked_add(1),
-        ">=" => typed_number.checked_sub(1),
-        _ => Some(typed_number),
+        "<=" => given_number.checked_add(1),
+        ">=" => given_number.checked_sub(1),
+        _ => Some(given_number),
     };
-    let bound = bound.ok_or_else(|| format!("every number is {operator} {typed_number}"))?;
+    let bound = bound.ok_or_else(|| format!("every number is {operator} {given_number}"))?;
     let text = match target {
         CompareTarget::Lease => {
-            format!("the decimal id {typed_number}; a quoted id is hexadecimal")
+            format!("the decimal id {given_number}; a quoted id is hexadecimal")
         }
-        _ => typed_number.to_string(),
+        _ => given_number.to_string(),
     };
-    Ok((union(bound), text))
+    Ok((to_api_operand(bound), text))
 }
 
 fn read_value_operand(operator: &str, value: &Bytes) -> Result<(TargetUnion, String), String> {
@@ -257,14 +266,15 @@ fn split_quoted_word(text: &str) -> Option<(Word, &str)> {
     Some((Word::quoted(bytes), rest))
 }
 
+/// Parses the text after `put`: a key, and then a value that takes the rest.
 fn read_put(text: &str) -> Result<Parsed<Request>, String> {
-    let bare = || {
+    let split_bare_key = || {
         let (key, rest) = text.split_once(' ')?;
         Some((Word::literal(key, REQUEST_QUOTES), rest))
     };
-    // A quoted key without a value is an error. `bare` would otherwise split it at a space inside the quotes.
+    // A quoted key without a value is an error. `split_bare_key` would otherwise split it at a space inside the quotes.
     let is_only_key = matches!(split_quoted(text, REQUEST_QUOTES), Some((_, "")));
-    let split = split_quoted_word(text).or_else(bare);
+    let split = split_quoted_word(text).or_else(split_bare_key);
     let (key, rest) = split.filter(|_| !is_only_key).ok_or(REQUEST_FORM)?;
     let is_flag = |word: &str| PUT_FLAGS.iter().any(|flag| word.starts_with(flag));
     if split_quoted_word(rest.trim_start()).is_some_and(|(_, after)| is_flag(after.trim_start())) {
@@ -287,52 +297,56 @@ fn read_put(text: &str) -> Result<Parsed<Request>, String> {
     })
 }
 
-/// Parses the keys of `get` or `del`. `action` is the verb for the note. `request` builds the request from the first key and the
-/// range end.
+/// Parses the text after `get` or `del`. `verb` starts the note. `build_request` takes the first key and the range end.
 fn read_range(
     text: &str,
-    action: &str,
-    request: fn(Bytes, Bytes) -> Request,
+    verb: &str,
+    build_request: fn(Bytes, Bytes) -> Request,
 ) -> Result<Parsed<Request>, String> {
     let is_range_flag = |word: &str| matches!(word, "--prefix" | "--from-key");
-    // A range flag may be the first or the last word. `after` is that flag, or else the text after a quoted key.
-    let (key, after) = match (text.split_once(' '), text.rsplit_once(' ')) {
+    // A range flag may be the first or the last word. `flag_or_end` is that flag, or else the text after a quoted key.
+    let (key, flag_or_end) = match (text.split_once(' '), text.rsplit_once(' ')) {
         (Some((flag, key)), _) | (_, Some((key, flag))) if is_range_flag(flag) => {
             (Word::whole(key.trim(), REQUEST_QUOTES), flag)
         }
         _ => split_quoted_word(text).unwrap_or_else(|| (Word::whole(text, REQUEST_QUOTES), "")),
     };
     let is_ambiguous = key.is_ambiguous || text.contains(char::is_whitespace);
-    let first = in_backticks(&key.bytes);
-    let ((key, end), keys) = match after.trim_start() {
-        "" => ((key.bytes, Bytes::new()), format!("the one key {first}")),
+    let key_text = in_backticks(&key.bytes);
+    let ((key, end), range_text) = match flag_or_end.trim_start() {
+        "" => ((key.bytes, Bytes::new()), format!("the one key {key_text}")),
         "--prefix" => (
             prefix_range(key.bytes),
-            format!("all keys that start with {first}"),
+            format!("all keys that start with {key_text}"),
         ),
         "--from-key" => {
-            // etcd's API has no empty key. A zero byte as both the key and the range end means all keys.
-            let unbounded = Bytes::from_static(NO_UPPER_BOUND);
-            let key = Some(key.bytes).filter(|key| !key.is_empty());
+            let first_key = if key.bytes.is_empty() {
+                Bytes::from_static(LOWEST_KEY)
+            } else {
+                key.bytes
+            };
             (
-                (key.unwrap_or_else(|| unbounded.clone()), unbounded),
-                format!("all keys from {first} on"),
+                (first_key, Bytes::from_static(NO_UPPER_BOUND)),
+                format!("all keys from {key_text} on"),
             )
         }
         // Any other text after a quoted key must be one word, which is the end of the range.
-        text => {
-            let end = Word::whole(text, REQUEST_QUOTES);
-            let is_one_word = !text.starts_with('-') && !text.contains(char::is_whitespace);
+        end_text => {
+            let end = Word::whole(end_text, REQUEST_QUOTES);
+            let is_one_word = !end_text.starts_with('-') && !end_text.contains(char::is_whitespace);
             if !end.is_quoted && (end.is_ambiguous || !is_one_word) {
                 return Err(RANGE_FORM.to_owned());
             }
-            let keys = format!("the keys from {first} up to {}", in_backticks(&end.bytes));
-            ((key.bytes, end.bytes), keys)
+            let range_text = format!(
+                "the keys from {key_text} up to {}",
+                in_backticks(&end.bytes)
+            );
+            ((key.bytes, end.bytes), range_text)
         }
     };
     Ok(Parsed {
-        meaning: request(key, end),
-        note: is_ambiguous.then(|| format!("{action} {keys}")),
+        meaning: build_request(key, end),
+        note: is_ambiguous.then(|| format!("{verb} {range_text}")),
     })
 }
 

@@ -12,15 +12,15 @@ use crate::cli::{ConnectionArgs, NodeArgs};
 /// The positional alternative to `--node`. The struct that declares `--node` must name its field `id`, to which `conflicts_with`
 /// refers.
 #[derive(Debug, Default, Args)]
-pub(crate) struct NodeArgument {
+pub(crate) struct PositionalNode {
     /// The id of the node, instead of --node.
     #[arg(value_name = "NODE", conflicts_with = "id", value_parser = value_parser!(u32).range(1..))]
     node: Option<u32>,
 }
 
-impl NodeArgument {
+impl PositionalNode {
     /// Returns the positional node id, or else the value of `--node`.
-    pub(super) fn or(&self, flag: Option<u32>) -> Option<u32> {
+    pub(super) fn or_flag(&self, flag: Option<u32>) -> Option<u32> {
         self.node.or(flag)
     }
 }
@@ -30,7 +30,7 @@ impl NodeArgument {
 #[derive(Debug, Args)]
 pub(crate) struct NodeModeArgs {
     #[command(flatten)]
-    argument: NodeArgument,
+    positional: PositionalNode,
     /// The id of the node.
     #[arg(long = "node", value_name = "NODE", required_unless_present = "node", value_parser = value_parser!(u32).range(1..))]
     id: Option<u32>,
@@ -41,14 +41,17 @@ pub(crate) struct NodeModeArgs {
 impl NodeModeArgs {
     pub(crate) fn new(node: u32, connection: ConnectionArgs) -> Self {
         Self {
-            argument: NodeArgument::default(),
+            positional: PositionalNode::default(),
             id: Some(node),
             connection,
         }
     }
 
+    /// Returns the node id, in whichever of the two forms it was given.
     pub(super) fn node(&self) -> u32 {
-        self.argument.or(self.id).expect("clap requires one form")
+        self.positional
+            .or_flag(self.id)
+            .expect("clap requires one form")
     }
 }
 
@@ -66,6 +69,7 @@ pub(crate) struct NodeList {
 }
 
 impl NodeList {
+    /// Returns the positional ids, followed by those in `--node`.
     pub(super) fn ids(self) -> Vec<u32> {
         [self.nodes, self.ids].concat()
     }

@@ -11,19 +11,19 @@ use multiraft_proto::cluster::node_state::Health;
 use multiraft_proto::cluster::{Changed, NodeState, SurveyResponse, UpdateNodeRequest};
 use multiraft_server_client::cluster::Directory;
 use multiraft_server_client::text::{groups, nodes_phrase};
-use multiraft_server_client::{Survey, groups};
+use multiraft_server_client::{Survey as EndpointSurvey, groups};
 
 use super::node_args::{Decommission, NodeModeArgs};
 use crate::cli::group::member_commands::membership_text;
 use crate::cli::output::{print_line, print_note, print_response};
 use crate::cli::progress::show_progress;
-use crate::cli::record_text::{mode_text, print_changed, print_warnings, time_text};
+use crate::cli::record_text::{duration_text, mode_text, print_changed, print_warnings};
 use crate::cli::table::{fitted, table};
 use crate::cli::{ConnectionArgs, DrainArgs, Failure, consent, escape};
 
 /// Sets a node's mode. Retiring a node prints its risks first, and asks an interactive user to confirm them.
 ///
-/// `what` names the command in messages.
+/// `what` names the command in messages. `maintenance_millis` is the length of a maintenance, and 0 for the other modes.
 pub(super) async fn set_mode(
     what: &'static str,
     args: &NodeModeArgs,
@@ -57,6 +57,7 @@ pub(in crate::cli) async fn decommission(
     Decommission { node: args, wait }: Decommission,
 ) -> Result<(), Failure> {
     let (what, options) = ("node decommission", args.connection.options());
+    // `--no-wait` needs a directory, so `connect` fails if the cluster has none.
     let mut directory = if wait.no_wait {
         Directory::connect(what, &options).await?
     } else if let Some(directory) = Directory::find(what, &options).await? {
@@ -66,14 +67,15 @@ pub(in crate::cli) async fn decommission(
         return remove_from_groups(args.node(), &args.connection).await;
     };
     let records = directory.nodes().cloned();
-    let retired =
+    let retired_record =
         records.filter(|node| node.node_id == args.node() && node.wish() == Wish::Retired);
+    // A node that is retired already needs no change, and its present record is printed as the result.
     let mut changed = Changed {
-        nodes: retired.collect(),
+        nodes: retired_record.collect(),
         ..Changed::default()
     };
-    // A node that is retired already needs no change.
-    if changed.nodes.is_empty() {
+    let is_retired = !changed.nodes.is_empty();
+    if !is_retired {
         // An interactive user must confirm if the node's groups would be spread over fewer failure zones.
         consent::ask(
             what,
@@ -103,10 +105,11 @@ async fn remove_from_groups(node: u32, connection: &ConnectionArgs) -> Result<()
         output_error = output_error.take().or(printed.err());
     };
     let options_without_warnings = connection.options().quiet();
-    // The statuses of the endpoints and their peers show which groups would lose fault tolerance. `Survey` collects them.
-    if let Ok(mut survey) = Survey::of(&options_without_warnings).await {
-        groups::ask_peers(&mut survey, node, &options_without_warnings).await;
-        let replicas = survey.statuses.iter().flat_map(|status| &status.groups);
+    // The statuses of the endpoints and their peers show which groups would lose fault tolerance. This first pass prints no
+    // warnings, because `groups::decommission` asks the same nodes again.
+    if let Ok(mut responses) = EndpointSurvey::of(&options_without_warnings).await {
+        groups::ask_peers(&mut responses, node, &options_without_warnings).await;
+        let replicas = responses.statuses.iter().flat_map(|status| &status.groups);
         let risks = replicas.filter_map(|group| consent::voter_loss_risk(group, node));
         consent::ask("decommission", &risks.collect())?;
     }
@@ -126,6 +129,7 @@ pub(in crate::cli) async fn drain(args: DrainArgs) -> Result<(), Failure> {
     let response = admin.drain(client.request(DrainRequest {}));
     // `Client::answer` waits for the response, at most until the timeout.
     let response = client.answer("drain", response).await?;
+    // `kept` lists the groups whose leadership could not be transferred.
     let still_led = response.kept.iter();
     let still_led =
         still_led.map(|group| format!("\nstill leads group {}: {}", group.group_id, group.reason));
@@ -173,7 +177,7 @@ pub(super) async fn list(connection: &ConnectionArgs) -> Result<(), Failure> {
 fn row(node: &NodeState) -> [String; 9] {
     let record = node.record.clone().unwrap_or_default();
     // The time since the node's last report to the directory, rounded down to whole seconds.
-    let silence = time_text(node.silence_millis / 1000 * 1000);
+    let silence = duration_text(node.silence_millis / 1000 * 1000);
     let health = match node.health() {
         _ if record.wish() == Wish::Retired => String::new(),
         Health::Unknown => "unknown".to_owned(),

@@ -12,7 +12,7 @@ use prost_types::Timestamp;
 use tonic::Request;
 
 use super::event_line::coloured_line;
-use super::node_args::NodeArgument;
+use super::node_args::PositionalNode;
 use crate::cli::Failure;
 use crate::cli::client_args::ConnectionArgs;
 use crate::cli::output::print_data;
@@ -46,7 +46,7 @@ const FIELD_NAMES: [&str; KINDS.len()] = [
 )]
 pub(crate) struct Watch {
     #[command(flatten)]
-    pub argument: NodeArgument,
+    pub positional: PositionalNode,
     /// The id of the node to watch.
     ///
     /// The default is the first endpoint that responds. In a cluster with a directory, one endpoint reaches every node.
@@ -116,7 +116,7 @@ pub(crate) fn parse_since(text: &str) -> Result<Timestamp, String> {
 pub(in crate::cli) async fn watch(mut args: Watch) -> Result<(), Failure> {
     let options = args.connection.options();
     // The node is given either as a positional argument or with `--node`.
-    let client = match args.argument.or(args.id) {
+    let client = match args.positional.or_flag(args.id) {
         None => Client::connect_any(&options).await?,
         node => Client::connect_to("watch", node, &options).await?,
     };

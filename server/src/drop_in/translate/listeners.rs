@@ -8,31 +8,40 @@ use multiraft_transport::{
     Authentication, CertificateFiles, HostCheck, PeerCheck, PemFile, socket,
 };
 
-use super::{Setup, urls};
+use super::{Setup, urls_or_localhost};
 use crate::drop_in::auto_tls::SelfSigned;
 use crate::drop_in::flags::Flags;
 use crate::drop_in::url::{Url, listeners};
 
 const CLIENT_PORT: u16 = 2379;
-/// The names of the TLS flags for clients or for peers: certificate, key, CA, CRL, client authentication and self-signing. Each
-/// name includes its two dashes for messages, so `[2..]` removes them for a lookup.
-type TlsFlags = [&'static str; 6];
-const CLIENT_TLS: TlsFlags = [
-    "--cert-file",
-    "--key-file",
-    "--trusted-ca-file",
-    "--client-crl-file",
-    "--client-cert-auth",
-    "--auto-tls",
-];
-const PEER_TLS: TlsFlags = [
-    "--peer-cert-file",
-    "--peer-key-file",
-    "--peer-trusted-ca-file",
-    "--peer-crl-file",
-    "--peer-client-cert-auth",
-    "--peer-auto-tls",
-];
+
+/// The names of the TLS flags for clients or for peers. Each name includes its two dashes, as messages show it.
+#[derive(Clone, Copy)]
+struct TlsFlags {
+    certificate: &'static str,
+    key: &'static str,
+    authority: &'static str,
+    crl: &'static str,
+    client_auth: &'static str,
+    auto_tls: &'static str,
+}
+
+const CLIENT_TLS: TlsFlags = TlsFlags {
+    certificate: "--cert-file",
+    key: "--key-file",
+    authority: "--trusted-ca-file",
+    crl: "--client-crl-file",
+    client_auth: "--client-cert-auth",
+    auto_tls: "--auto-tls",
+};
+const PEER_TLS: TlsFlags = TlsFlags {
+    certificate: "--peer-cert-file",
+    key: "--peer-key-file",
+    authority: "--peer-trusted-ca-file",
+    crl: "--peer-crl-file",
+    client_auth: "--peer-client-cert-auth",
+    auto_tls: "--peer-auto-tls",
+};
 
 impl Setup {
     /// Sets the listeners for clients and metrics, the advertised address, and their certificates.
@@ -41,7 +50,7 @@ impl Setup {
         flags: &Flags,
         member: &mut EtcdMember,
     ) -> Result<(), String> {
-        let listen_urls = urls(flags, "listen-client-urls", CLIENT_PORT)?;
+        let listen_urls = urls_or_localhost(flags, "listen-client-urls", CLIENT_PORT)?;
         let advertised =
             Some(Url::all_of(flags, "advertise-client-urls")?).filter(|urls| !urls.is_empty());
         let advertised = advertised.unwrap_or_else(|| listen_urls.clone());
@@ -109,12 +118,12 @@ impl Setup {
         listen_urls: &[Url],
         member: &mut EtcdMember,
     ) -> Result<(), String> {
-        let announced = self.cluster.announced();
+        let raft_url = self.cluster.raft_url();
         // `raft_port` is not used, because `peer_ports` lists the listeners for peers.
         (self.config.raft_port, self.config.raft_advertise) =
-            (0, Some((announced.host.clone(), Some(announced.port))));
+            (0, Some((raft_url.host.clone(), Some(raft_url.port))));
         let urls = [
-            std::slice::from_ref(announced),
+            std::slice::from_ref(raft_url),
             &self.cluster.advertised,
             listen_urls,
         ]
@@ -130,26 +139,29 @@ impl Setup {
             .into_iter()
             .map(to_address_and_tls)
             .collect();
-        // The listener that best matches the announced URL comes first. Only a failure to bind the first one is fatal.
+        // The listener that best matches the Raft address comes first. Only a failure to bind the first one is fatal.
         let mismatch_rank = |(address, has_tls): &(PeerAddress, bool)| {
             (
-                address.port != announced.port,
-                *has_tls != announced.has_tls,
-                address.host != announced.host,
+                address.port != raft_url.port,
+                *has_tls != raft_url.has_tls,
+                address.host != raft_url.host,
             )
         };
         member.peer_ports.listeners.sort_by_key(mismatch_rank);
         // The Raft membership stores one address for each member. The aliases list all of its peer addresses.
         member.peer_ports.aliases = self.cluster.aliases();
 
-        let tls = self.peer_certificates(flags, &urls);
-        // The pattern matches if the certificates are missing, some listener needs TLS, and the first listener does not. The TLS
-        // listeners are then dropped, so that the member can still start.
-        if let (Err(error), true, [(_, false), ..]) = (
-            &tls,
-            member.peer_ports.has_tls(),
-            &member.peer_ports.listeners[..],
-        ) {
+        let certificates = self.peer_certificates(flags, &urls);
+        // If only additional listeners need TLS, missing certificates disable those listeners instead of preventing the start.
+        let first_is_plaintext = member
+            .peer_ports
+            .listeners
+            .first()
+            .is_some_and(|(_, has_tls)| !has_tls);
+        if let Err(error) = &certificates
+            && member.peer_ports.has_tls()
+            && first_is_plaintext
+        {
             self.warnings.push(format!(
                 "the further https peer URLs are not served: {error}"
             ));
@@ -157,9 +169,10 @@ impl Setup {
         }
         if !member.peer_ports.has_tls() {
             self.warn_of_unused_tls_flags(flags, PEER_TLS)?;
-            // Here the certificates are only used to dial peers with https URLs, so unusable ones do not prevent the start.
+            // No listener uses TLS, so the certificates only serve to dial peers with https URLs. Missing or unusable ones are
+            // skipped, and do not prevent the start.
             let is_usable = |(files, check): (CertificateFiles, PeerCheck)| {
-                // `Nothing` means a self-signed certificate, whose files may not exist yet.
+                // Only a self-signed certificate has `PeerCheck::Nothing`. Its files may not exist yet, so they are not tested.
                 check == PeerCheck::Nothing
                     || Credentials::open_with(
                         &Authentication::Certificates(files),
@@ -169,11 +182,11 @@ impl Setup {
                     )
                     .is_ok()
             };
-            if !tls.clone().is_ok_and(is_usable) {
+            if !certificates.clone().is_ok_and(is_usable) {
                 return Ok(());
             }
         }
-        let (files, check) = tls?;
+        let (files, check) = certificates?;
         (self.config.peers, member.peer_check) = (PeerIdentity::Certificates(files), check);
         Ok(())
     }
@@ -213,11 +226,17 @@ impl Setup {
     fn warn_of_unused_tls_flags(
         &mut self,
         flags: &Flags,
-        [certificate, .., client_auth_flag, _]: TlsFlags,
+        TlsFlags {
+            certificate,
+            client_auth,
+            ..
+        }: TlsFlags,
     ) -> Result<(), String> {
-        if flags.switch(&client_auth_flag[2..])? || flags.text(&certificate[2..]).is_some() {
+        if flags.switch(without_dashes(client_auth))?
+            || flags.text(without_dashes(certificate)).is_some()
+        {
             self.warnings.push(format!(
-                "{certificate} and {client_auth_flag} have no effect on http URLs: the port has no TLS"
+                "{certificate} and {client_auth} have no effect on http URLs: the port has no TLS"
             ));
         }
         Ok(())
@@ -230,22 +249,22 @@ impl Setup {
         names: TlsFlags,
         urls: &[Url],
     ) -> Result<CertificateFiles, String> {
-        let [
+        let TlsFlags {
             certificate,
             key,
             authority,
             crl,
-            client_auth_flag,
-            auto_tls_flag,
-        ] = names;
+            client_auth,
+            auto_tls,
+        } = names;
         let file = |name| pem_file(flags, name);
-        let requires_client_auth = flags.switch(&client_auth_flag[2..])?;
+        let requires_client_auth = flags.switch(without_dashes(client_auth))?;
         if file(authority).is_none() && (requires_client_auth || file(crl).is_some()) {
-            return Err(format!("{client_auth_flag} and {crl} need {authority}"));
+            return Err(format!("{client_auth} and {crl} need {authority}"));
         }
         let (certificate, key) = match (file(certificate), file(key)) {
             (Some(certificate), Some(key)) => (certificate, key),
-            (None, None) if flags.switch(&auto_tls_flag[2..])? => {
+            (None, None) if flags.switch(without_dashes(auto_tls))? => {
                 let hosts = urls
                     .iter()
                     .map(|url| socket::certified_name(&url.host).to_owned())
@@ -254,14 +273,14 @@ impl Setup {
                     .number("self-signed-cert-validity", u16::MAX)?
                     .unwrap_or(1);
                 let self_signed =
-                    SelfSigned::new(auto_tls_flag, &self.directory.fixtures(), hosts, years);
+                    SelfSigned::new(auto_tls, &self.data_dir.fixtures(), hosts, years);
                 let files = self_signed.files.clone();
                 self.self_signed.push(self_signed);
                 (files.certificate, files.key)
             }
             _ => {
                 return Err(format!(
-                    "an https URL needs {certificate} and {key}, or {auto_tls_flag}"
+                    "an https URL needs {certificate} and {key}, or {auto_tls}"
                 ));
             }
         };
@@ -274,8 +293,13 @@ impl Setup {
     }
 }
 
+/// Removes the leading `--`, which gives the name under which `Flags` stores a value.
+fn without_dashes(flag: &str) -> &str {
+    &flag[2..]
+}
+
 fn pem_file(flags: &Flags, name: &'static str) -> Option<PemFile> {
-    let path = flags.text(&name[2..])?.into();
+    let path = flags.text(without_dashes(name))?.into();
     Some(PemFile { name, path })
 }
 

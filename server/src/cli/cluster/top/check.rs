@@ -46,12 +46,15 @@ async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
 
 /// Returns a message if a group cannot accept writes, or if the directory (the cluster's metadata group) has no leader.
 fn describe_outage(View { overview, survey }: &View) -> Option<String> {
-    // `unpack` decodes each group's id and health. A stopped group has a leader but rejects writes, for example at its quota.
+    // `unpack` decodes each group's id and health.
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);
-    match leaderless.count() + overview.stopped_groups as usize {
-        // `survey` is the state of the directory, if the cluster has one. A leader of 0 means none.
-        0 => (survey.as_ref()?.leader == 0).then(|| "the directory has no leader".to_owned()),
-        count => Some(format!("{} cannot take writes", groups(count))),
+    // `stopped_groups` counts the groups that have a leader but reject writes, for example at their quota.
+    let unwritable_count = leaderless.count() + overview.stopped_groups as usize;
+    if unwritable_count > 0 {
+        return Some(format!("{} cannot take writes", groups(unwritable_count)));
     }
+    // `survey` is the state of the directory, if the cluster has one. Leader id 0 means that there is no leader.
+    let is_directory_leaderless = survey.as_ref().is_some_and(|survey| survey.leader == 0);
+    is_directory_leaderless.then(|| "the directory has no leader".to_owned())
 }

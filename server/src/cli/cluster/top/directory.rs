@@ -16,39 +16,43 @@ use crate::cli::record_text::{move_progress_text, move_text};
 const MAX_LISTED: usize = 6;
 
 /// Returns a line with the directory's leader, followed by the nodes grouped by zone.
-pub(super) fn nodes(survey: &SurveyResponse, nodes: &[Node], width: usize) -> Vec<String> {
+///
+/// Each line combines two sources. The survey has the node's zone, health and mode, and `overview_nodes` has its load and sizes.
+pub(super) fn nodes(survey: &SurveyResponse, overview_nodes: &[Node], width: usize) -> Vec<String> {
     let format_columns = |health: &str, mode: &str| format!("{health:<9}{mode:<13}");
-    let mut zones = BTreeMap::<&str, Vec<String>>::new();
+    let mut lines_by_zone = BTreeMap::<&str, Vec<String>>::new();
     for state in &survey.nodes {
         let Some(record) = state.record.as_ref().filter(|r| r.wish() != Wish::Retired) else {
             continue;
         };
         let directory_columns =
             format_columns(state.health().as_str_name(), record.wish().as_str_name());
-        let node = nodes.iter().find(|node| node.node_id == record.node_id);
+        let node = overview_nodes
+            .iter()
+            .find(|node| node.node_id == record.node_id);
         let line = node.map(|node| node_line(node, &directory_columns.to_lowercase(), width));
-        zones.entry(&record.zone).or_default().extend(line);
+        lines_by_zone.entry(&record.zone).or_default().extend(line);
     }
     let mut lines = vec![
         leader_line(survey),
         node_header(&format_columns("HEALTH", "MODE"), width),
     ];
-    for (zone, members) in zones {
+    for (zone, node_lines) in lines_by_zone {
         lines.push(match zone {
             "" => "without a zone".to_owned(),
             zone => format!("zone {}", escaped(zone)),
         });
-        lines.extend(members);
+        lines.extend(node_lines);
     }
     lines
 }
 
-/// Returns the line with the directory's leader and the state of the planner.
+/// Returns the line with the directory's leader and the state of the planner. The `Health` values only select colours.
 fn leader_line(survey: &SurveyResponse) -> String {
     if survey.leader == 0 {
         return paint(Health::NoLeader, "DIRECTORY without a leader");
     }
-    // A cell is a set of nodes that share groups. A cell is guarded if so many of its nodes have failed that the planner has stopped.
+    // A cell is a set of nodes that share groups. `guarded_cells` lists the cells in which a mass failure has stopped the planner.
     let planner = if !survey.guarded_cells.is_empty() {
         paint(Health::NoLeader, "stopped by a mass failure")
     } else if survey.cluster.is_some_and(|cluster| cluster.is_paused) {

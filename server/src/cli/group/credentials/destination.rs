@@ -18,7 +18,7 @@ use crate::cli::{Failure, print_line, wrap};
 
 /// How an existing file at the destination is treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Existing {
+pub(super) enum IfExists {
     Refuse,
     Replace,
 }
@@ -29,8 +29,9 @@ pub(super) struct Staged {
     files: Vec<(TempPath, PathBuf)>,
     /// The Kubernetes Secrets, if they go to standard output instead of files.
     stdout_text: Option<String>,
-    /// See [`Self::usage`].
-    usage: String,
+    /// The text that tells the user where the credentials are, and how to use them. The caller appends it directly to a heading with
+    /// the group and the generation, so it starts with the colon or the line break that ends that heading.
+    report: String,
 }
 
 impl Staged {
@@ -48,16 +49,16 @@ impl Staged {
         Self {
             files: Vec::new(),
             stdout_text: Some(text.trim_end().to_owned()),
-            usage: format!(
+            report: format!(
                 "\n{}\n{}",
-                wrap::for_stream(&io::stderr(), &rendered.usage),
+                wrap::for_stream(&io::stderr(), &rendered.instructions),
                 yaml(&settings.collect::<Vec<_>>()).trim_end()
             ),
         }
     }
 
     /// Stages the credentials as temporary files below `dir`. Only their owner can read the files.
-    pub fn files(rendered: Rendered, dir: &Path, existing: Existing) -> Result<Self, Failure> {
+    pub fn for_files(rendered: Rendered, dir: &Path, if_exists: IfExists) -> Result<Self, Failure> {
         let secrets =
             (!rendered.secrets.is_empty()).then(|| (SECRETS_FILE, yaml(&rendered.secrets)));
         let settings = rendered
@@ -68,35 +69,33 @@ impl Staged {
             .map(|(name, text)| (dir.join(name), text))
             .collect();
         let is_occupied =
-            |path: &Path| path.is_dir() || (existing == Existing::Refuse && path.exists());
+            |path: &Path| path.is_dir() || (if_exists == IfExists::Refuse && path.exists());
         if let Some((existing_path, _)) = contents.iter().find(|(path, _)| is_occupied(path)) {
             return Err(refused(format!(
                 "{} is there already: name another --out, or replace files with --force",
                 existing_path.display()
             )));
         }
-        // The caller prints a heading with the group and the generation, directly followed by `usage`. The colon ends that heading.
-        let (mut files, mut lines) = (Vec::new(), vec![":".to_owned()]);
+        let (mut files, mut report_lines) = (Vec::new(), vec![":".to_owned()]);
         for (path, text) in contents {
             let parent = path.parent().unwrap_or(dir);
             let created = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-            let staged = created
+            let temporary_path = created
                 .and_then(|()| private_file(parent, &text))
                 .map_err(to_file_failure(parent))?;
-            lines.push(format!("  {}", path.display()));
-            files.push((staged, path));
+            report_lines.push(format!("  {}", path.display()));
+            files.push((temporary_path, path));
         }
-        lines.push(rendered.usage);
+        report_lines.push(rendered.instructions);
         Ok(Self {
             files,
             stdout_text: None,
-            usage: lines.join("\n"),
+            report: report_lines.join("\n"),
         })
     }
 
-    /// Returns the text that follows the heading in the output. The text says where the credentials are, and how to use them.
-    pub fn usage(&self) -> &str {
-        &self.usage
+    pub fn report(&self) -> &str {
+        &self.report
     }
 
     /// Prints the staged text, or renames the staged files and syncs their directories. Returns the paths of the files.
@@ -105,10 +104,10 @@ impl Staged {
             print_line(text)?;
         }
         let mut paths = Vec::new();
-        for (staged, path) in self.files {
+        for (temporary_path, path) in self.files {
             // A file with a private key is added to the `.gitignore` in its directory.
             ignore_if_secret(&path);
-            staged
+            temporary_path
                 .persist(&path)
                 .map_err(|error| to_file_failure(&path)(error.error))?;
             paths.push(path);

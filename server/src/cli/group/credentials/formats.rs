@@ -45,10 +45,10 @@ pub(super) enum Format {
 /// The credentials and addresses for one tenant, independent of the format.
 pub(super) struct Bundle {
     /// The CAs that verify the nodes, as PEM.
-    pub ca: String,
+    pub nodes_ca: String,
     pub client: KeyAndCertificate,
     /// The tenant's own CA, with its key. It is passed on only to a program that signs certificates itself.
-    pub authority: Option<KeyAndCertificate>,
+    pub own_authority: Option<KeyAndCertificate>,
     /// The URLs at which the tenant reaches the cluster. The list is never empty.
     pub urls: Vec<String>,
     /// The name of the tenant's Kubernetes cluster.
@@ -65,8 +65,8 @@ pub(super) struct Rendered {
     pub secrets: Vec<Value>,
     /// The file name and the content of the settings that refer to the credentials.
     pub settings: Option<(&'static str, Value)>,
-    /// Instructions for the user.
-    pub usage: String,
+    /// The text that tells the user how to install the credentials.
+    pub instructions: String,
 }
 
 impl Format {
@@ -94,9 +94,9 @@ impl Format {
 }
 
 impl Bundle {
-    /// Pairs the three names with the CA, the client certificate and its key, in that order.
-    fn with_names(&self, names: [&'static str; 3]) -> Vec<(&'static str, String)> {
-        let texts = [&self.ca, &self.client.certificate, &self.client.key];
+    /// Returns the name and the content of three files or Secret entries: the nodes' CA, the client certificate and its key.
+    fn pem_entries(&self, names: [&'static str; 3]) -> Vec<(&'static str, String)> {
+        let texts = [&self.nodes_ca, &self.client.certificate, &self.client.key];
         names.into_iter().zip(texts.map(String::clone)).collect()
     }
 
@@ -122,8 +122,8 @@ fn files(bundle: &Bundle, out: &Path) -> Rendered {
     let [ca, certificate, key] = names.map(|name| out.join(name).display().to_string());
     let urls = bundle.urls.join(",");
     Rendered {
-        files: bundle.with_names(names),
-        usage: format!(
+        files: bundle.pem_entries(names),
+        instructions: format!(
             "Clients use them with:\n  \
              etcdctl --endpoints {urls} --cacert {ca} --cert {certificate} --key {key}\n  \
              kube-apiserver --etcd-servers {urls} --etcd-cafile {ca} --etcd-certfile {certificate} --etcd-keyfile {key}"
@@ -135,22 +135,23 @@ fn files(bundle: &Bundle, out: &Path) -> Rendered {
 fn kubeadm(bundle: &Bundle) -> Rendered {
     let configuration = json!({"apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration", "etcd": bundle.external_etcd()});
     Rendered {
-        files: bundle.with_names(PKI_FILES),
+        files: bundle.pem_entries(PKI_FILES),
         settings: Some(("kubeadm.yaml", configuration)),
-        usage: format!(
+        instructions: format!(
             "Copy the certificates and the key to {PKI} under the same names. Then run `kubeadm init --config kubeadm.yaml`."
         ),
         ..Rendered::default()
     }
 }
 
-/// Renders the Secrets for Cluster API, which finds them by name and label. Cluster API does not need the CA's key.
+/// Renders the Secrets for Cluster API, which finds them by name and label. Cluster API does not need the CA's private key.
 fn cluster_api(bundle: &Bundle) -> Rendered {
     // The first Secret holds the CA, and the second the client's key pair. Both name their certificate `tls.crt`.
-    let entries = bundle.with_names(["tls.crt", "tls.crt", "tls.key"]);
+    let entries = bundle.pem_entries(["tls.crt", "tls.crt", "tls.key"]);
+    let (ca_entry, client_entries) = entries.split_at(1);
     let secrets = [
-        ("etcd", &entries[..1]),
-        ("apiserver-etcd-client", &entries[1..]),
+        ("etcd", ca_entry),
+        ("apiserver-etcd-client", client_entries),
     ]
     .map(|(suffix, entries)| {
         let mut secret = bundle.secret(
@@ -165,7 +166,7 @@ fn cluster_api(bundle: &Bundle) -> Rendered {
     Rendered {
         secrets: secrets.into(),
         settings: Some(("control-plane.yaml", settings)),
-        usage: format!(
+        instructions: format!(
             "Apply the Secrets before you create the Cluster {}. Merge the settings into its KubeadmControlPlane.",
             bundle.name
         ),
@@ -175,11 +176,11 @@ fn cluster_api(bundle: &Bundle) -> Rendered {
 
 /// Renders the Secret and the Helm values for vCluster. vCluster expects file paths, so the values also mount the Secret.
 fn vcluster(bundle: &Bundle) -> Rendered {
-    let (name, keys) = (
+    let (name, entry_names) = (
         format!("{}-etcd-client", bundle.name),
         ["ca.crt", "tls.crt", "tls.key"],
     );
-    let [ca, certificate, key] = keys.map(|key| format!("{VCLUSTER_MOUNT}/{key}"));
+    let [ca, certificate, key] = entry_names.map(|entry| format!("{VCLUSTER_MOUNT}/{entry}"));
     let values = json!({"controlPlane": {
         "backingStore": {"etcd": {"external": {
             "enabled": true,
@@ -192,21 +193,21 @@ fn vcluster(bundle: &Bundle) -> Rendered {
         }},
     }});
     Rendered {
-        secrets: vec![bundle.secret(&name, "kubernetes.io/tls", &bundle.with_names(keys))],
+        secrets: vec![bundle.secret(&name, "kubernetes.io/tls", &bundle.pem_entries(entry_names))],
         settings: Some(("vcluster.yaml", values)),
-        usage: "Apply the Secret in the namespace of the new virtual cluster. Create that cluster with the settings as its values.".to_owned(),
+        instructions: "Apply the Secret in the namespace of the new virtual cluster. Create that cluster with the settings as its values.".to_owned(),
         ..Rendered::default()
     }
 }
 
 fn hypershift(bundle: &Bundle) -> Rendered {
     let name = format!("{}-etcd-client", bundle.name);
-    let entries = bundle.with_names(["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"]);
+    let entries = bundle.pem_entries(["etcd-client-ca.crt", "etcd-client.crt", "etcd-client.key"]);
     let unmanaged = json!({"endpoint": bundle.urls[0], "tls": {"clientSecret": {"name": name}}});
     Rendered {
         secrets: vec![bundle.secret(&name, "Opaque", &entries)],
         settings: Some(("hosted-cluster.yaml", json!({"spec": {"etcd": {"managementType": "Unmanaged", "unmanaged": unmanaged}}}))),
-        usage: "Apply the Secret in the namespace of the new HostedCluster. Merge the settings into that resource.".to_owned(),
+        instructions: "Apply the Secret in the namespace of the new HostedCluster. Merge the settings into that resource.".to_owned(),
         ..Rendered::default()
     }
 }
@@ -216,18 +217,19 @@ fn hypershift(bundle: &Bundle) -> Rendered {
 /// Kamaji signs its client certificates with the first CA in `ca.crt`, and verifies the nodes with all CAs in that file.
 fn kamaji(bundle: &Bundle) -> Rendered {
     let authority = bundle
-        .authority
+        .own_authority
         .as_ref()
         .expect("the format implies --own-authority");
     let name = format!("{}-datastore", bundle.name);
     let namespace = bundle.namespace.as_deref().unwrap_or(KAMAJI_NAMESPACE);
-    let mut entries = bundle.with_names(["ca.crt", "tls.crt", "tls.key"]);
-    // The first entry is `ca.crt`. The tenant's own CA goes first in it.
-    entries[0].1.insert_str(0, &authority.certificate);
+    let mut entries = bundle.pem_entries(["ca.crt", "tls.crt", "tls.key"]);
+    // The tenant's own CA goes before the nodes' CA in `ca.crt`.
+    let (_, ca_crt) = &mut entries[0];
+    ca_crt.insert_str(0, &authority.certificate);
     entries.push(("ca.key", authority.key.clone()));
     let mut secret = bundle.secret(&name, "Opaque", &entries);
     secret["metadata"]["namespace"] = json!(namespace);
-    let entry = |key: &str| json!({"secretReference": {"name": name, "namespace": namespace, "keyPath": key}});
+    let reference_to = |entry: &str| json!({"secretReference": {"name": name, "namespace": namespace, "keyPath": entry}});
     let endpoints: Vec<_> = bundle
         .urls
         .iter()
@@ -237,8 +239,8 @@ fn kamaji(bundle: &Bundle) -> Rendered {
         "driver": "etcd",
         "endpoints": endpoints,
         "tlsConfig": {
-            "certificateAuthority": {"certificate": entry("ca.crt"), "privateKey": entry("ca.key")},
-            "clientCertificate": {"certificate": entry("tls.crt"), "privateKey": entry("tls.key")},
+            "certificateAuthority": {"certificate": reference_to("ca.crt"), "privateKey": reference_to("ca.key")},
+            "clientCertificate": {"certificate": reference_to("tls.crt"), "privateKey": reference_to("tls.key")},
         },
     }});
     Rendered {
@@ -247,7 +249,7 @@ fn kamaji(bundle: &Bundle) -> Rendered {
             "control-plane.yaml",
             json!({"spec": {"dataStore": bundle.name}}),
         )),
-        usage:
+        instructions:
             "Apply the Secret and the DataStore. Merge the settings into one TenantControlPlane."
                 .to_owned(),
         ..Rendered::default()
