@@ -33,7 +33,8 @@ use rcgen::{
 use x509_parser::prelude::{GeneralName, Pem};
 
 use crate::cli::{
-    CertsSubcommand, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, print_line, print_message,
+    CertsSubcommand, ClientCertArgs, Failure, InitCertsArgs, NodeOrSeatArgs, print_line,
+    print_message,
 };
 pub use crate::compat::certs_command::run;
 
@@ -133,7 +134,7 @@ impl Holder {
 }
 
 /// Runs `certs node`, for a node id or for a range of seats.
-fn node(args: &HolderArgs) -> Result<(), Failure> {
+fn node(args: &NodeOrSeatArgs) -> Result<(), Failure> {
     let (dir, seat) = (&args.dir, args.seat);
     let holder = seat.map(Holder::Seats).or(args.node.map(Holder::Node));
     let holder = holder.expect("clap requires a seat or a node");

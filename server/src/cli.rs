@@ -37,7 +37,7 @@ pub(crate) mod table;
 pub(crate) mod tree;
 pub(crate) mod wrap;
 
-pub(crate) use certs_args::{CertsSubcommand, HolderArgs};
+pub(crate) use certs_args::{CertsSubcommand, NodeOrSeatArgs};
 pub use certs_args::{ClientCertArgs, InitCertsArgs, RevokeArgs};
 pub use client_args::{ConnectionArgs, NodeArgs};
 pub use cluster::top::TopArgs;

@@ -187,7 +187,7 @@ impl Bench {
             .cut(
                 GROUP,
                 position.map(|position| position.revision),
-                Streams::Both,
+                Streams::SliceAndBase,
             )
             .unwrap();
         let marks = self.marks.up_to(cut.end().0);
@@ -209,7 +209,7 @@ impl Bench {
         if let Some(position) = &mut position {
             self.archive.put_slice(position, &shipment).unwrap();
         }
-        if position.is_none() || streams == Streams::Both {
+        if position.is_none() || streams == Streams::SliceAndBase {
             self.archive.put_base(&shipment).unwrap();
         }
     }

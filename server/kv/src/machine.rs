@@ -303,7 +303,7 @@ impl KvMachine {
         let has_applied_entries = |slot: &Slot| {
             let memory = slot.memory.read();
             memory
-                .opened_group()
+                .in_memory_group()
                 .is_some_and(|group| group.state.applied > Index::ZERO)
         };
         let slots = self.inner.all_slots().into_iter();
@@ -321,7 +321,7 @@ impl KvMachine {
             match &*slot.memory.read() {
                 Memory::Damaged => return Err(damaged(group)),
                 memory => {
-                    if let Some(group) = memory.opened_group() {
+                    if let Some(group) = memory.in_memory_group() {
                         return Ok(group.state.applied);
                     }
                 }

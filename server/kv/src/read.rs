@@ -164,7 +164,7 @@ impl FoundKeys {
 
     /// Returns a lower bound for the response's size, so that an oversized read can be cancelled before it fetches anything.
     /// The bound is zero if the response may omit keys or values, because the index then cannot predict its size.
-    pub fn min_bytes(&self, request: &RangeRequest) -> usize {
+    pub fn min_response_bytes(&self, request: &RangeRequest) -> usize {
         if request.keys_only || may_omit_keys(request) {
             return 0;
         }
@@ -177,7 +177,7 @@ impl FoundKeys {
 
     /// Returns a lower bound for the read's memory, between two calls of `advance`. Each found key counts as an empty
     /// `KeyValue` of the response. If the response may omit keys, only the memory of `changes` counts.
-    pub fn min_bytes_so_far(&self, request: &RangeRequest) -> usize {
+    pub fn min_memory_so_far(&self, request: &RangeRequest) -> usize {
         if may_omit_keys(request) {
             return self.changes.capacity() * size_of::<VisibleChange>();
         }

@@ -45,8 +45,9 @@ impl Planner {
     /// All voters must be up, stay in the cluster, and be in the node's cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
-        let is_usable =
-            |voter: &Host| voter.is_live() && voter.is_wanted() && voter.cell() == host.cell();
+        let is_usable = |voter: &Host| {
+            voter.is_live() && voter.is_meant_to_stay() && voter.cell() == host.cell()
+        };
         let groups = host.groups.iter().map(|id| (*id, &self.groups[id].group));
         let movable = groups.filter(|(_, group)| {
             group.hold.is_none()

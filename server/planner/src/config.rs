@@ -35,16 +35,16 @@ pub(crate) const BALANCE_START: f64 = 0.1;
 pub(crate) const BALANCE_END: f64 = 0.05;
 /// A node within this many replicas of its share counts as balanced, whatever the fractions above say. The value is just below one, so
 /// that a difference of one whole replica exceeds it despite rounding errors.
-pub(crate) const UNEVEN_REPLICAS: f64 = 0.999;
+pub(crate) const TOLERATED_IMBALANCE_REPLICAS: f64 = 0.999;
 /// A node within this many bytes of its share counts as balanced, whatever the fractions above say.
-pub(crate) const UNEVEN_BYTES: f64 = (64u64 << 20) as f64;
+pub(crate) const TOLERATED_IMBALANCE_BYTES: f64 = (64u64 << 20) as f64;
 /// The maximum number of voter sets that are tried for a new group, to find a set whose preferred leader leads few groups.
 pub(crate) const LEADER_ATTEMPTS: u32 = 4;
 /// A node may exceed its share of leaders by this fraction, and still become the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
 /// The size limit, in voters, for the groups whose replicas are redistributed when the shares of the availability zones are
 /// calculated. A replica of a larger group counts towards the share of the zone that it is in.
-pub(crate) const MAX_SHARED_VOTERS: usize = 9;
+pub(crate) const MAX_REDISTRIBUTED_VOTERS: usize = 9;
 /// The maximum number of a node's *predecessors*, the earlier nodes at its address, that are checked. The check keeps a group from
 /// getting two voters at one address.
 pub(crate) const MAX_PREDECESSORS: usize = 16;

@@ -5,7 +5,7 @@
 
 use rustc_hash::FxHashSet;
 
-use crate::config::MAX_SHARED_VOTERS;
+use crate::config::MAX_REDISTRIBUTED_VOTERS;
 use crate::{Health, Node, Wish};
 
 /// The zone of a node that the caller has not described.
@@ -27,7 +27,7 @@ pub(crate) struct Host {
     pub replicas: usize,
     /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 instead counts the replicas
     /// that balancing does not divide among the zones, such as those that the operator has placed.
-    pub replicas_by_size: [usize; MAX_SHARED_VOTERS + 1],
+    pub replicas_by_size: [usize; MAX_REDISTRIBUTED_VOTERS + 1],
     /// The total size of the replicas that `replicas` counts.
     pub bytes: i128,
     /// The number of moves to this node that are in progress.
@@ -89,12 +89,12 @@ impl Host {
     }
 
     /// Whether the operator wants the node to stay in the cluster, whatever its health.
-    pub fn is_wanted(&self) -> bool {
+    pub fn is_meant_to_stay(&self) -> bool {
         matches!(self.node.wish, Wish::Active | Wish::Maintenance)
     }
 
     /// Whether the node keeps its replicas: it is meant to stay, and needs no replacement. It may be temporarily down.
     pub fn is_staying(&self) -> bool {
-        self.is_wanted() && !self.needs_replacement()
+        self.is_meant_to_stay() && !self.needs_replacement()
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::config::{DISK_NOISE_BYTES, MAX_SHARED_VOTERS};
+use crate::config::{DISK_NOISE_BYTES, MAX_REDISTRIBUTED_VOTERS};
 use crate::host::Host;
 use crate::{Group, Hold, Node, Planner, Reason, Wish};
 
@@ -191,7 +191,7 @@ impl Planner {
         // Balancing does not divide the replicas of a *fixed* group among the zones. They count at index 0 of `replicas_by_size`.
         // `is_essential` marks the cluster's metadata group.
         let is_fixed =
-            group.is_essential || is_placed_by_operator || voter_count > MAX_SHARED_VOTERS;
+            group.is_essential || is_placed_by_operator || voter_count > MAX_REDISTRIBUTED_VOTERS;
         let (preferred_leader, sender) = (leader(id, group, None), sender(id, group));
         for node in entry.nodes() {
             let host = self.hosts.entry(node).or_insert_with(Host::unknown);

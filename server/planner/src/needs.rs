@@ -191,7 +191,7 @@ impl GroupCheck<'_> {
         // that the group is reported as blocked.
         let zone_has_majority = (current_peers + 1) * 2 > group.voters.len();
         let can_improve = self
-            .min_zone_peers(from, &nodes, Host::is_wanted)
+            .min_zone_peers(from, &nodes, Host::is_meant_to_stay)
             .is_some_and(|fewest_peers| fewest_peers < current_peers);
         let is_movable = planner.hosts[&from].node.wish != Wish::Maintenance;
         (is_movable && (zone_has_majority || can_improve))

@@ -8,7 +8,9 @@
 use std::collections::BTreeMap;
 
 use crate::Planner;
-use crate::config::{MAX_SHARED_VOTERS, UNEVEN_BYTES, UNEVEN_REPLICAS};
+use crate::config::{
+    MAX_REDISTRIBUTED_VOTERS, TOLERATED_IMBALANCE_BYTES, TOLERATED_IMBALANCE_REPLICAS,
+};
 use crate::host::Host;
 
 /// The number of steps in the binary search for a cell's load per weight. Each step halves the error.
@@ -33,8 +35,8 @@ impl Measure {
     /// Returns how far a node's load must be from its share to justify a move.
     pub fn min_imbalance(self) -> f64 {
         match self {
-            Self::Replicas => UNEVEN_REPLICAS,
-            Self::Bytes => UNEVEN_BYTES,
+            Self::Replicas => TOLERATED_IMBALANCE_REPLICAS,
+            Self::Bytes => TOLERATED_IMBALANCE_BYTES,
         }
     }
 }
@@ -81,7 +83,7 @@ impl Shares {
         let mut shares = Self { measure, zones };
         if matches!(measure, Measure::Replicas) {
             // The index into `replicas_by_size` is a group's number of voters.
-            for voters in 1..=MAX_SHARED_VOTERS {
+            for voters in 1..=MAX_REDISTRIBUTED_VOTERS {
                 let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
                 shares.add_to_bounds(voters, replicas as f64 / voters as f64);
             }

@@ -97,9 +97,10 @@ impl Planner {
         } else {
             Health::Absent
         };
-        let is_target_unusable =
-            host(moving.to).is_some_and(|to| to.node.health >= undo_threshold || !to.is_wanted());
-        let has_returned = host(moving.from).is_some_and(|from| from.is_live() && from.is_wanted());
+        let is_target_unusable = host(moving.to)
+            .is_some_and(|to| to.node.health >= undo_threshold || !to.is_meant_to_stay());
+        let has_returned =
+            host(moving.from).is_some_and(|from| from.is_live() && from.is_meant_to_stay());
         let replica_works = moving.from.is_none_or(|from| !self.has_failed(id, from));
         is_target_unusable || (moving.reason == Reason::Heal && has_returned && replica_works)
     }
@@ -118,7 +119,7 @@ impl GroupCheck<'_> {
         if self.group.hold == Some(Hold::Pinned) {
             let voters_to_replace = self.voters_to_replace().map(|voter| (Reason::Heal, voter));
             let leaving = self
-                .voters(|host| !host.is_wanted())
+                .voters(|host| !host.is_meant_to_stay())
                 .map(|voter| (Reason::Drain, voter));
             let first = voters_to_replace.chain(leaving).next();
             return first.map_or(Verdict::Idle, |(reason, from)| {

@@ -225,7 +225,7 @@ impl Node {
         memory::limit_index_loading(&machine);
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
-        machine.hold_leases_of(records.imports());
+        machine.hold_leases_of(records.pending_import_check());
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
         let api =
             listeners::listen(&settings, &config.api_host, config.api_port, listeners::API).await?;
@@ -262,13 +262,14 @@ impl Node {
             Host::start_without_rejoins(engine, host_parts)
                 .inspect(|host| records.keep_outcasts(host.supervision()))?
         } else {
-            Host::start(engine, host_parts).inspect(|host| records.supervise(host.supervision()))?
+            Host::start(engine, host_parts)
+                .inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
         });
         // With exports enabled, the engine keeps a replica that may hold the last copy of a write until its data is saved to a file.
         host.supervision().enable_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
-        let backend = backend.on_node(transport.clone(), records, &settings);
+        let backend = backend.with_node_parts(transport.clone(), records, &settings);
         let gate = Gate::with_settings(Arc::new(backend), &memory.clients, settings.clone());
         let parts = NodeParts {
             about,
@@ -288,7 +289,7 @@ impl Node {
             calls: Arc::default(),
             probes: Probes::default(),
             node: parts.clone(),
-            counted: None.into(),
+            cached_series: None.into(),
         });
         let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();
@@ -306,7 +307,7 @@ impl Node {
         let shipping =
             backup::Shipping::start(operations.shipper.clone().zip(closer), clocks_compared);
         background.spawn_boxed(peers::serve(reporter));
-        background.spawn_boxed(console.clone().keep_history());
+        background.spawn_boxed(console.clone().sample_history());
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
         let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);

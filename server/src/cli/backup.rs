@@ -21,7 +21,7 @@ use self::bucket_commands::{ExportPointArgs, ForgetArgs, VerifyArgs};
 use self::list::ListArgs;
 use self::now::NowArgs;
 use super::Failure;
-use super::output::print_either;
+use super::output::print_json_or_text;
 
 /// The subcommands of `multiraft backup`, in the order of an operator's tasks: set up, inspect and erase.
 #[derive(Debug, Subcommand)]

@@ -112,7 +112,7 @@ pub fn printable(bytes: &[u8]) -> String {
 }
 
 /// Prints `json` if `is_json` is set. Otherwise prints `text`, wrapped for a terminal.
-pub(super) fn print_either(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
+pub(super) fn print_json_or_text(is_json: bool, json: &Value, text: &str) -> Result<(), Failure> {
     if is_json {
         print_line(&json.to_string())
     } else {

@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, value_parser};
 
 use crate::cli::parsers::parse_host_name;
-use crate::cli::{CertsSubcommand, ClientCertArgs, Failure, HolderArgs, InitCertsArgs, RevokeArgs};
+use crate::cli::{
+    CertsSubcommand, ClientCertArgs, Failure, InitCertsArgs, NodeOrSeatArgs, RevokeArgs,
+};
 
 /// The arguments of `multiraft certs`.
 #[derive(Debug, Clone, Args)]
@@ -54,7 +56,7 @@ pub struct NodeCertArgs {
 pub fn run(command: &CertsCommand) -> Result<(), Failure> {
     let subcommand = match command.clone() {
         CertsCommand::Init(args) => CertsSubcommand::Init(args),
-        CertsCommand::Node(args) => CertsSubcommand::Node(HolderArgs {
+        CertsCommand::Node(args) => CertsSubcommand::Node(NodeOrSeatArgs {
             dir: args.dir,
             node: Some(args.node),
             seat: None,

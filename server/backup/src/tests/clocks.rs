@@ -82,9 +82,9 @@ fn a_wrong_clock_between_two_uploads_gives_no_later_revision() {
 #[test]
 fn a_bucket_that_shares_a_clock_which_is_behind_loses_nothing_and_warns() {
     let mut bench = Bench::new();
-    let (time, _) = bench.ship_skewed(HOUR, 0, Streams::Both);
+    let (time, _) = bench.ship_skewed(HOUR, 0, Streams::SliceAndBase);
     for offset in [0, -9 * DAY_MILLIS, 0] {
-        bench.ship_skewed(HOUR, offset, Streams::Both);
+        bench.ship_skewed(HOUR, offset, Streams::SliceAndBase);
     }
     bench.backdate();
     let objects = bench.objects();

@@ -55,7 +55,7 @@ fn a_missing_cut_swapped_or_flipped_object_fails_verify_and_restore() {
         );
         fs::write(file, good).unwrap();
     }
-    bench.ship(Streams::Both);
+    bench.ship(Streams::SliceAndBase);
     fs::remove_file(&files[2]).unwrap();
     assert_eq!(bench.problems(Extent::Newest), "");
     assert!(bench.problems(Extent::All).contains("is missing"));

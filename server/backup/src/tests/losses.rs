@@ -17,9 +17,9 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 fn shipped() -> Bench {
     let mut bench = Bench::new();
     for streams in [
-        Streams::Both,
+        Streams::SliceAndBase,
         Streams::Slice,
-        Streams::Both,
+        Streams::SliceAndBase,
         Streams::Slice,
         Streams::Slice,
     ] {

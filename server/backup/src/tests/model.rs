@@ -71,7 +71,7 @@ impl Model {
                 self.elect(&mut bench);
             }
             34..46 if !is_outage => self.ship(&mut bench, Streams::Slice),
-            46..48 if !is_outage => self.ship(&mut bench, Streams::Both),
+            46..48 if !is_outage => self.ship(&mut bench, Streams::SliceAndBase),
             48..51 => {
                 self.late = Some(bench.cut());
                 self.elect(&mut bench);

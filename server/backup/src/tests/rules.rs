@@ -78,7 +78,7 @@ fn a_base_has_the_revision_of_its_name_whatever_happens_during_its_upload() {
     bench.put("a");
     bench.compact(4);
     bench.machine.flush().unwrap();
-    bench.upload(cut, Streams::Both);
+    bench.upload(cut, Streams::SliceAndBase);
     assert_eq!(bench.restore(Point::Newest).unwrap(), keys);
 }
 
@@ -190,7 +190,7 @@ fn age(bench: &mut Bench, millis: u64, streams: Streams) -> Result<Vec<i64>, Err
 fn retention_spares_a_running_restore_of_the_oldest_point() {
     let mut bench = begun();
     age(&mut bench, HOUR, Streams::Slice).unwrap();
-    age(&mut bench, HOUR, Streams::Both).unwrap();
+    age(&mut bench, HOUR, Streams::SliceAndBase).unwrap();
     assert_eq!(
         age(&mut bench, 24 * HOUR - 10_000, Streams::Slice).unwrap(),
         [2, 4]
@@ -210,7 +210,7 @@ fn retention_spares_a_running_restore_of_the_oldest_point() {
 fn retention_keeps_the_only_base_and_trusts_no_damaged_one() {
     let mut bench = begun();
     assert_eq!(age(&mut bench, 100 * HOUR, Streams::Slice).unwrap(), [2]);
-    age(&mut bench, HOUR, Streams::Both).unwrap();
+    age(&mut bench, HOUR, Streams::SliceAndBase).unwrap();
     let base = bench.file(bench.objects().pop().unwrap().name);
     age(&mut bench, HOUR, Streams::Slice).unwrap();
     fs::write(&base, "damaged").unwrap();

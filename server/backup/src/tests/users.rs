@@ -54,8 +54,8 @@ fn restored(bench: &Bench, point: Point) -> (bool, Time, bool) {
 fn a_revision_keeps_the_authentication_of_its_write() {
     for (shares_slice, streams) in [
         (false, Streams::Slice),
-        (false, Streams::Both),
-        (true, Streams::Both),
+        (false, Streams::SliceAndBase),
+        (true, Streams::SliceAndBase),
     ] {
         let mut bench = with_secret();
         let written = bench.now;

@@ -80,7 +80,7 @@ impl Settings {
 pub enum Action {
     /// Send a peer a health check, or a minimal request that only tests the network path. The outcome is [`Input::Responded`] or
     /// [`Input::NoResponse`].
-    Ask(NodeId, CheckKind),
+    CheckPeer(NodeId, CheckKind),
     /// Send a notice about disk space to a peer. The notice consists of these requests, which are sent in order. The outcome is
     /// always [`Input::Notified`], even after a failure.
     Notify(NodeId, Arc<[PeerRequest]>),
@@ -88,7 +88,7 @@ pub enum Action {
     Visit(Scope),
     /// Check that this node's follower in the group keeps up, by waiting for it to apply a read index. The outcome is
     /// [`Input::TestPassed`] or [`Input::TestFailed`].
-    Test(GroupId),
+    TestFollower(GroupId),
     /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),
     /// Transfer the leadership of one group to a peer.
@@ -179,8 +179,15 @@ impl Health {
         };
         self.leaderless
             .update(now, context.observed.unsettled.leaderless.iter().copied());
-        self.replaying
-            .update(now, context.observed.unsettled.led_replays.iter().copied());
+        self.replaying.update(
+            now,
+            context
+                .observed
+                .unsettled
+                .replays_with_leader
+                .iter()
+                .copied(),
+        );
 
         self.evaluate_peers(context, &mut verdicts, &mut actions);
         self.evaluate_replicas(context, &mut verdicts);

@@ -116,7 +116,7 @@ pub enum Completion<'a> {
     Done(&'a GroupRecord),
     /// The order counts as complete, although its fence is not logged yet. That fence only gives the group a name or lets it serve
     /// again, so a warning is enough.
-    Unlogged(&'a GroupRecord),
+    DoneBeforeFence(&'a GroupRecord),
     /// The order is incomplete until its fence is logged, because that fence takes away the group's name or clients. The status is the
     /// error for a caller that stops waiting.
     Pending(Status),
@@ -130,7 +130,7 @@ pub fn completion<'a>(
 ) -> Result<Completion<'a>, Status> {
     let record = catalog.find(&group.to_string())?;
     let done = |record: &'a GroupRecord| match record.pending {
-        Some(_) => Completion::Unlogged(record),
+        Some(_) => Completion::DoneBeforeFence(record),
         None => Completion::Done(record),
     };
     // A group is sealed if it must refuse all clients, because it is deleted or replaced. `pending.names` are its former names.

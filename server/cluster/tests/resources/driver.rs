@@ -118,7 +118,7 @@ impl World {
         let node = self.node(id);
         node.volume
             .account
-            .set_dependent_groups(Arc::clone(&step.verdicts.needing));
+            .set_dependent_groups(Arc::clone(&step.verdicts.needing_reserve));
         node.process.health = Some(health);
         node.process.verdicts = step.verdicts;
         self.check_first_readiness(id);
@@ -148,7 +148,7 @@ impl World {
             if replica.leader.is_none() {
                 unsettled.leaderless.insert(group);
             } else if replica.standing == Standing::Replaying {
-                unsettled.led_replays.push(group);
+                unsettled.replays_with_leader.push(group);
             }
         }
         unsettled
@@ -156,7 +156,7 @@ impl World {
 
     fn act(&mut self, id: NodeId, action: Action) {
         match action {
-            Action::Ask(peer, question) => self.ask(id, peer, question),
+            Action::CheckPeer(peer, question) => self.ask(id, peer, question),
             Action::Notify(peer, parts) => {
                 for part in parts.iter() {
                     if self.carries(id, peer, part.encoded_len()) {
@@ -174,10 +174,10 @@ impl World {
                 let groups = led.filter(|led| scope == Scope::All || lags(led)).collect();
                 self.deliver(id, Duration::ZERO, Input::Visited(scope, groups));
             }
-            Action::Test(group) if self.applies_read_index(id, group) => {
+            Action::TestFollower(group) if self.applies_read_index(id, group) => {
                 self.deliver(id, Duration::ZERO, Input::TestPassed(group));
             }
-            Action::Test(group) => self.deliver(id, READ_TIMEOUT, Input::TestFailed(group)),
+            Action::TestFollower(group) => self.deliver(id, READ_TIMEOUT, Input::TestFailed(group)),
             Action::Shift(shift) => self.shift(id, shift),
             Action::Transfer(group, heir) => {
                 if self.groups[&group].leader == Some(id) && self.can_lead(heir, group) {

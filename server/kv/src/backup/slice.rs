@@ -40,7 +40,7 @@ pub enum Streams {
     /// Only a slice. The on-disk store is opened only if some of the slice's changes are not in memory.
     Slice,
     /// A slice and a base that end at the same entry.
-    Both,
+    SliceAndBase,
 }
 
 /// A point-in-time view of a group between two entries, from which the streams are written. Later compactions do not affect it.
@@ -74,7 +74,8 @@ impl Cut {
         let is_in_memory = changes_in_memory.is_some();
         // A slice is possible if its changes are in memory, or if its first revision (`after + 1`) is not below the compacted one.
         let slice_after = after.filter(|after| is_in_memory || *after >= group.state.compacted - 1);
-        let needs_view = streams == Streams::Both || (slice_after.is_some() && !is_in_memory);
+        let needs_view =
+            streams == Streams::SliceAndBase || (slice_after.is_some() && !is_in_memory);
         let view = needs_view.then(|| store.view(group.id)).transpose()?;
         Ok(Self {
             version: Version::of(group),
@@ -165,7 +166,7 @@ impl Cut {
         }
     }
 
-    /// Writes the base. The cut must have been taken for [`Streams::Both`].
+    /// Writes the base. The cut must have been taken for [`Streams::SliceAndBase`].
     pub fn write_base(&self, out: &mut dyn Write) -> io::Result<()> {
         self.view().write(out)
     }

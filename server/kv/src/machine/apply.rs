@@ -198,7 +198,7 @@ impl Inner {
         };
         let unstored_bytes_of = |memory: &Memory| {
             memory
-                .opened_group()
+                .in_memory_group()
                 .map_or(0, |group| group.recent.unstored_bytes())
         };
         Self::apply_and_notify(&slot, memory, |memory| {
@@ -211,7 +211,7 @@ impl Inner {
                 }
             }
             if started_at.elapsed() > SLOW_APPLY
-                && let Some(group) = memory.opened_group_mut()
+                && let Some(group) = memory.in_memory_group_mut()
             {
                 group.activity.slow_applies += 1;
             }
@@ -228,7 +228,7 @@ impl Inner {
         // An edit is any change of the group's state other than a higher applied index.
         let edits = |memory: &Memory| {
             memory
-                .opened_group()
+                .in_memory_group()
                 .map_or(0, |group| group.unstored.edits())
         };
         let old_edit_count = edits(&memory);
@@ -278,7 +278,7 @@ impl Inner {
                 if let Ok(Response::Checked(check)) = result {
                     self.publish_check(id, entry.index, check);
                 }
-                match (&result, memory.opened_group()) {
+                match (&result, memory.in_memory_group()) {
                     (Ok(Response::Named), Some(group)) => self.publish_name_and_port(group),
                     // `Response::None` is also the response to a change of the port.
                     (Ok(Response::None), Some(group)) => self.ports.update(id, group.options.port),

@@ -295,7 +295,7 @@ impl Inner {
         self.checkpoint_seconds
             .observe(started_at.elapsed().as_secs_f64());
         let is_disk_full = matches!(written, Err(StoreError::Full));
-        self.store.space.record_write(is_disk_full);
+        self.store.space.record_checkpoint_outcome(is_disk_full);
         written
     }
 
@@ -349,7 +349,7 @@ pub(super) fn halt_if_damaged(
     }
     tracing::error!(group = %id, %error, "the group's files are damaged");
     let mut memory = slot.memory.write();
-    if memory.opened_group().is_some() {
+    if memory.in_memory_group().is_some() {
         *memory = Memory::Damaged;
         slot.refresh_copies(&memory);
     }

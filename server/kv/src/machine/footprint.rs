@@ -65,7 +65,7 @@ impl Inner {
         let Some((slot, exceeds_memory)) = self.find_slot(id).zip(self.exceeds_memory.get()) else {
             return Ok(());
         };
-        slot.is_building.store(true, Relaxed);
+        slot.is_building_index.store(true, Relaxed);
         slot.resident_bytes.store(built_bytes, Relaxed);
         slot.loaded_bytes.fetch_max(built_bytes, Relaxed);
         let fits = || !exceeds_memory(self.competing_bytes(id, built_bytes));
@@ -87,7 +87,8 @@ impl Inner {
         let counted = slots.iter().filter_map(|(other, slot)| {
             let bytes = slot.resident_bytes.load(Relaxed);
             // The group id breaks a tie between builds of equal size.
-            let will_abort = slot.is_building.load(Relaxed) && (bytes, *other) < (built_bytes, id);
+            let will_abort =
+                slot.is_building_index.load(Relaxed) && (bytes, *other) < (built_bytes, id);
             (!will_abort).then_some(bytes)
         });
         counted.sum()

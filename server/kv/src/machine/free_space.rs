@@ -6,9 +6,9 @@
 //! | Condition | Refused from then on |
 //! |---|---|
 //! | [`KvMachine::lacks_room_to_grow`] | Requests that add data, such as puts |
-//! | [`KvMachine::lacks_room_to_share`] | *Shared* entries: those of groups that can commit without this node |
+//! | [`KvMachine::lacks_room_for_shared_entries`] | *Shared* entries: those of groups that can commit without this node |
 //! | [`KvMachine::lacks_room`] | All entries, except those that may free space in a group whose quorum needs this node |
-//! | [`KvMachine::lacks_room_for`], for a group that needs this node | The remaining entries of that group |
+//! | [`KvMachine::lacks_room_for_group`], for a group that needs this node | The remaining entries of that group |
 //!
 //! A *checkpoint* writes a group's in-memory changes to the store on disk. Until then, the changes are *unstored*.
 
@@ -33,7 +33,7 @@ impl KvMachine {
     /// Whether the disk is too full for any command of this group, even a deletion. For most groups this equals `Self::lacks_room`.
     /// A group that cannot commit without this node may use more of the disk, for commands that free space.
     #[doc(hidden)]
-    pub fn lacks_room_for(&self, group: GroupId) -> bool {
+    pub fn lacks_room_for_group(&self, group: GroupId) -> bool {
         let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
         let may_use_more = || self.account().is_needed_by(group) && admits_freeing_commands();
         self.lacks_room() && !may_use_more()
@@ -60,7 +60,7 @@ impl KvMachine {
     /// Whether the disk is too full for the entries of groups that can commit without this node. After puts are refused, some
     /// space remains for deletions. This condition becomes true once half of that space is used.
     #[doc(hidden)]
-    pub fn lacks_room_to_share(&self) -> bool {
+    pub fn lacks_room_for_shared_entries(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
     }
 
@@ -83,7 +83,10 @@ impl KvMachine {
     ///
     /// `other_leader` returns a group's leader, or `None` if the group has no leader other than this node.
     #[doc(hidden)]
-    pub fn look_at_reads(&self, other_leader: impl Fn(GroupId) -> Option<NodeId>) -> Vec<GroupId> {
+    pub fn poll_failing_reads(
+        &self,
+        other_leader: impl Fn(GroupId) -> Option<NodeId>,
+    ) -> Vec<GroupId> {
         let device = self.inner.store.device();
         device.poll();
         device.record_leaders(Instant::now(), other_leader)

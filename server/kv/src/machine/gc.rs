@@ -49,7 +49,7 @@ impl Inner {
         let instance_id_of = |slot: &Slot| {
             slot.memory
                 .read()
-                .opened_group()
+                .in_memory_group()
                 .map(|group| group.instance_id)
         };
         let old_instance_id = instance_id_of(slot);
@@ -78,12 +78,12 @@ impl Inner {
         let target_revision = slot
             .memory
             .read()
-            .opened_group()
+            .in_memory_group()
             .map(|group| group.state.compacted);
         loop {
             let is_unswept =
                 |group: &Group| target_revision.is_some_and(|target| !group.is_swept_to(target));
-            let (needs_sweep, rows_to_delete) = match slot.memory.read().opened_group() {
+            let (needs_sweep, rows_to_delete) = match slot.memory.read().in_memory_group() {
                 Some(group) => (is_unswept(group), group.obsolete_changes.len()),
                 None => return Ok(()),
             };

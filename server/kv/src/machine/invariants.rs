@@ -18,7 +18,7 @@ impl KvMachine {
         // A slot holds one group's in-memory state and its locks.
         for (_, slot) in self.inner.all_slots() {
             let memory = slot.memory.read();
-            let Some(group) = memory.opened_group() else {
+            let Some(group) = memory.in_memory_group() else {
                 continue;
             };
             assert!(group.state.compacted <= group.state.revision);

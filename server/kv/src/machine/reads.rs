@@ -123,7 +123,7 @@ impl KvMachine {
         let mut reported_bytes = 0;
         let on_step = |found_keys: &FoundKeys| {
             let unreported_bytes = found_keys
-                .min_bytes_so_far(request)
+                .min_memory_so_far(request)
                 .saturating_sub(reported_bytes);
             if unreported_bytes < REPORT_STEP_BYTES {
                 return Ok(());
@@ -142,7 +142,9 @@ impl KvMachine {
             header,
             instance_id,
         } = search;
-        let unreported_bytes = found_keys.min_bytes(request).saturating_sub(reported_bytes);
+        let unreported_bytes = found_keys
+            .min_response_bytes(request)
+            .saturating_sub(reported_bytes);
         reported_bytes += unreported_bytes;
         if unreported_bytes > 0 && !should_continue(unreported_bytes) {
             return Err(KvError::Interrupted);

@@ -130,7 +130,7 @@ impl Inner {
                 let missed = &self.scheduler.missed_bytes;
                 // The sum loses 1/64 of its value in each period of 500 ms, so it covers about half a minute.
                 missed.fetch_sub(missed.load(Ordering::Relaxed) / 64, Ordering::Relaxed);
-                self.unload_idle(&slots, now);
+                self.queue_idle_unloads(&slots, now);
                 self.schedule_maintenance(&slots, now);
             }
             if now >= last_release + RELEASE_PERIOD {
@@ -172,7 +172,7 @@ impl Inner {
 
     /// Queues the unloading of idle groups, least recently used first. A group is idle after `IDLE_TIME` without use, or after
     /// `MIN_IDLE_TIME` as long as the remaining indexes exceed their budget.
-    pub(super) fn unload_idle(&self, slots: &Slots, now: Instant) {
+    pub(super) fn queue_idle_unloads(&self, slots: &Slots, now: Instant) {
         let mut loaded = Vec::new();
         for (id, slot) in slots {
             if slot.is_loaded.load(Ordering::Relaxed) {
@@ -235,7 +235,7 @@ impl Inner {
     pub(super) fn checkpoint_job(&self, id: GroupId) {
         self.try_background_work(id, "a checkpoint has failed", |slot| {
             self.checkpoint_if_edited(id, slot)?;
-            // `unload_idle` has chosen the groups to unload by the time of their last use.
+            // `queue_idle_unloads` has chosen the groups to unload by the time of their last use.
             let cutoff = *self.scheduler.unload_cutoff.lock();
             if cutoff.is_some_and(|cutoff| *slot.last_used.lock() <= cutoff) {
                 self.unload(id, slot);

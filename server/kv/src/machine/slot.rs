@@ -48,14 +48,14 @@ impl Memory {
     }
 
     /// Returns the group, with or without its index. Its state is stale if deferred entries are still waiting.
-    pub fn opened_group(&self) -> Option<&Group> {
+    pub fn in_memory_group(&self) -> Option<&Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
             Self::Absent | Self::Discarded | Self::Damaged => None,
         }
     }
 
-    pub fn opened_group_mut(&mut self) -> Option<&mut Group> {
+    pub fn in_memory_group_mut(&mut self) -> Option<&mut Group> {
         match self {
             Self::Idle(group) | Self::Loading(group) | Self::Loaded(group) => Some(group),
             Self::Absent | Self::Discarded | Self::Damaged => None,
@@ -109,7 +109,7 @@ pub(super) struct Slot {
     /// The footprint with the index loaded. The value is kept after the index is unloaded, so it predicts the next load.
     pub loaded_bytes: AtomicU64,
     /// Whether the index is being built. `resident_bytes` is then the size of the part that is built so far.
-    pub is_building: AtomicBool,
+    pub is_building_index: AtomicBool,
     /// Whether the group has cached values that can be evicted.
     pub has_cached_values: AtomicBool,
     /// Whether authentication is known to be disabled.
@@ -152,7 +152,7 @@ impl Slot {
             index_bytes: AtomicUsize::new(0),
             resident_bytes: AtomicU64::new(0),
             loaded_bytes: AtomicU64::new(0),
-            is_building: AtomicBool::new(false),
+            is_building_index: AtomicBool::new(false),
             has_cached_values: AtomicBool::new(false),
             is_auth_disabled: AtomicBool::new(false),
             token_key: Mutex::default(),
@@ -184,7 +184,7 @@ impl Slot {
 
     /// Updates the fields that are copies from `memory`. The caller holds the write lock of `memory`.
     pub fn refresh_copies(&self, memory: &Memory) {
-        let group = memory.opened_group();
+        let group = memory.in_memory_group();
         let group_with_index = group.filter(|_| matches!(memory, Memory::Loaded(_)));
         let copy_flag = |flag: &AtomicBool, predicate: &dyn Fn(&Group) -> bool| {
             flag.store(group.is_some_and(predicate), Ordering::Relaxed);
@@ -230,7 +230,7 @@ impl Slot {
     /// Updates both footprints, `resident_bytes` and `loaded_bytes`.
     fn refresh_footprint(&self, memory: &Memory) {
         let lease_bytes = memory
-            .opened_group()
+            .in_memory_group()
             .map_or(0, |group| group.leases.memory_bytes());
         let (resident, loaded) = match memory {
             Memory::Loaded(group) => {
@@ -243,7 +243,7 @@ impl Slot {
             ),
             Memory::Absent | Memory::Discarded | Memory::Damaged => (0, 0),
         };
-        self.is_building.store(false, Ordering::Relaxed);
+        self.is_building_index.store(false, Ordering::Relaxed);
         self.resident_bytes.store(resident, Ordering::Relaxed);
         self.loaded_bytes.store(loaded, Ordering::Relaxed);
     }
@@ -252,7 +252,7 @@ impl Slot {
     /// `None` if the group is not in memory.
     pub fn with_group_mut<T>(&self, work: impl FnOnce(&mut Group) -> T) -> Option<T> {
         let mut memory = self.memory.write();
-        let result = memory.opened_group_mut().map(work);
+        let result = memory.in_memory_group_mut().map(work);
         self.refresh_copies(&memory);
         result
     }

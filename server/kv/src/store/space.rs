@@ -126,7 +126,7 @@ impl Space {
     }
 
     /// Records the outcome of a checkpoint. `is_full` says whether the checkpoint has failed for lack of space.
-    pub fn record_write(&self, is_full: bool) {
+    pub fn record_checkpoint_outcome(&self, is_full: bool) {
         let was_full = self.is_full.swap(is_full, Ordering::Relaxed);
         if is_full && !was_full {
             let free_mib = self.free_bytes() >> 20;

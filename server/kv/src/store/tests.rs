@@ -484,7 +484,7 @@ fn a_disk_without_inodes_stays_full() {
     let (space, ballast) = (Space::new(disk.path()), disk.path().join("ballast"));
     fs::create_dir(&ballast).unwrap();
     assert!((0..64).any(|name| File::create(ballast.join(name.to_string())).is_err()));
-    space.record_write(true);
+    space.record_checkpoint_outcome(true);
     space.measure(0);
     assert!(space.is_full());
     fs::remove_dir_all(ballast).unwrap();

@@ -112,11 +112,11 @@ impl ConnectionRate {
 
 /// The credit balance of one connection, in frames.
 #[derive(Debug)]
-pub(crate) struct FrameCredit {
+pub(crate) struct FrameBalance {
     frames: AtomicI64,
 }
 
-impl Default for FrameCredit {
+impl Default for FrameBalance {
     fn default() -> Self {
         Self {
             frames: AtomicI64::new(INITIAL_BALANCE),
@@ -124,7 +124,7 @@ impl Default for FrameCredit {
     }
 }
 
-impl FrameCredit {
+impl FrameBalance {
     fn add(&self, frames: i64) {
         self.frames.fetch_add(frames, Relaxed);
     }
@@ -137,9 +137,11 @@ impl FrameCredit {
     /// Accounts for a finished call. `bytes` is the size of its largest message.
     pub fn on_call(&self, bytes: usize, outcome: Outcome) {
         self.add(match outcome {
-            Outcome::Paid => BALANCE_PER_UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME),
+            Outcome::ChargedToGroup => {
+                BALANCE_PER_UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME)
+            }
             Outcome::Failed => -BALANCE_PER_UNIT,
-            Outcome::Served | Outcome::Rejected => {
+            Outcome::ServedWithoutGroupCharge | Outcome::Rejected => {
                 -BALANCE_PER_UNIT * (1 + to_balance(bytes / DECODED_BYTES_PER_UNIT))
             }
         });
@@ -179,9 +181,9 @@ impl FrameCredit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
     /// The call was charged to its group.
-    Paid,
+    ChargedToGroup,
     /// The call was served without being charged as a whole to a group: it was a stream, or went to one of the node's own services.
-    Served,
+    ServedWithoutGroupCharge,
     /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
     /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.
     Failed,
@@ -234,7 +236,7 @@ impl FrameCounter {
 
 /// Delays the reads of a connection while its balance is negative.
 pub(crate) struct FrameLimiter {
-    balance: Arc<FrameCredit>,
+    balance: Arc<FrameBalance>,
     counter: FrameCounter,
     from: IpAddr,
     /// The rate limits of all groups and client addresses.
@@ -248,7 +250,7 @@ pub(crate) struct FrameLimiter {
 impl FrameLimiter {
     /// Creates a limiter. `preface` is the number of bytes before the first HTTP/2 frame, or `None` for HTTP/1.
     pub fn new(
-        balance: Arc<FrameCredit>,
+        balance: Arc<FrameBalance>,
         preface: Option<usize>,
         from: IpAddr,
         tenants: Arc<Tenants>,
@@ -273,7 +275,7 @@ impl FrameLimiter {
     }
 
     /// Returns `Ready` when the connection may be read, because its balance is not negative. Charges any deficit to the address.
-    pub fn poll_paid(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_may_read(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             if let Some(pending_charge) = &mut self.pending_charge {
                 self.balance
@@ -343,7 +345,7 @@ mod tests {
 
     fn may_read(limiter: &mut FrameLimiter) -> bool {
         let mut cx = Context::from_waker(Waker::noop());
-        limiter.poll_paid(&mut cx).is_ready()
+        limiter.poll_may_read(&mut cx).is_ready()
     }
 
     #[test]
@@ -381,7 +383,7 @@ mod tests {
             assert!(may_read(&mut well_behaved));
             let outcome = match call % 4 {
                 0 => Outcome::of_failure(Code::Unavailable),
-                _ => Outcome::Paid,
+                _ => Outcome::ChargedToGroup,
             };
             well_behaved
                 .balance
@@ -398,7 +400,7 @@ mod tests {
         let _queue_guard = address.wait_by_index(AddressLane::Traffic as usize).await;
         let mut limiter = limiter(&tenants);
         limiter.count(&PING.repeat(1030));
-        let paid = std::future::poll_fn(|cx| limiter.poll_paid(cx));
+        let paid = std::future::poll_fn(|cx| limiter.poll_may_read(cx));
         assert!(timeout(Duration::from_secs(60), paid).await.is_ok());
     }
 
@@ -434,7 +436,7 @@ mod tests {
     #[test]
     fn balance_has_an_upper_bound() {
         let mut limiter = limiter(&Arc::default());
-        (0..100_000).for_each(|_| limiter.balance.on_call(0, Outcome::Paid));
+        (0..100_000).for_each(|_| limiter.balance.on_call(0, Outcome::ChargedToGroup));
         limiter.count(&PING.repeat(20_000));
         assert!(limiter.refill_and_get_deficit().is_some());
     }
@@ -443,8 +445,8 @@ mod tests {
     fn address_is_charged_only_for_json_that_is_not_charged_to_a_group() {
         const VALUE_BYTES: usize = 512 << 10;
         for (outcome, decoded, is_free) in [
-            (Outcome::Paid, VALUE_BYTES, true),
-            (Outcome::Paid, 10, false), // the rest is padding
+            (Outcome::ChargedToGroup, VALUE_BYTES, true),
+            (Outcome::ChargedToGroup, 10, false), // the rest is padding
             (Outcome::Rejected, VALUE_BYTES, false),
         ] {
             let usage = ConnectionBudgets::new(8, 8, 8 << 20, 4 << 20).new_usage(FROM);

@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::address::{FrameCredit, Outcome};
+use super::address::{FrameBalance, Outcome};
 use super::budget::{Budget, Reservation, attach_guard};
 use super::responses::ResponseReservation;
 use crate::methods::Method;
@@ -60,7 +60,7 @@ pub(crate) struct ConnectionBudgets {
 /// The resource usage of one connection.
 pub(crate) struct ConnectionUsage {
     /// The credit balance that limits work which no group is charged for, such as malformed calls. See [`super::address`].
-    pub balance: Arc<FrameCredit>,
+    pub balance: Arc<FrameBalance>,
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
     /// This connection's own limit for request bytes, which applies in addition to its address's limit in `budgets`.
@@ -291,14 +291,18 @@ impl OpenCall {
     }
 
     /// Returns the balance of the call's connection.
-    pub fn balance(&self) -> &FrameCredit {
+    pub fn balance(&self) -> &FrameBalance {
         &self.usage.balance
     }
 
     /// Returns the connection's balance if the call was accepted and is being served. The messages of a failed or rejected call
     /// earn no credit.
-    pub fn balance_if_served(&self) -> Option<&FrameCredit> {
-        matches!(*self.outcome.lock(), Outcome::Paid | Outcome::Served).then(|| self.balance())
+    pub fn balance_if_served(&self) -> Option<&FrameBalance> {
+        matches!(
+            *self.outcome.lock(),
+            Outcome::ChargedToGroup | Outcome::ServedWithoutGroupCharge
+        )
+        .then(|| self.balance())
     }
 
     /// Returns a clone of the current period's token, for a response that now waits for the client.
@@ -339,7 +343,7 @@ impl Drop for OpenCall {
         let (bytes, outcome) = (*self.peak_request_bytes.get_mut(), *self.outcome.get_mut());
         self.balance().on_call(bytes, outcome);
         let decoding = *self.decoding.get_mut();
-        if outcome == Outcome::Paid && decoding.bytes > 0 {
+        if outcome == Outcome::ChargedToGroup && decoding.bytes > 0 {
             self.balance()
                 .refund_decoding(decoding.time, decoding.bytes);
         }

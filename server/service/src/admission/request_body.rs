@@ -175,8 +175,11 @@ impl RequestBody {
         // Each message of a gRPC reflection stream is charged as a call of its own.
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest_bytes;
-            (0..completed_messages)
-                .for_each(|_| self.call.balance().on_call(bytes, Outcome::Served));
+            (0..completed_messages).for_each(|_| {
+                self.call
+                    .balance()
+                    .on_call(bytes, Outcome::ServedWithoutGroupCharge)
+            });
         } else if let Some(balance) = self.call.balance_if_served() {
             balance.on_upload(bytes, completed_messages);
         }

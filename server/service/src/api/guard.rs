@@ -59,7 +59,7 @@ async fn authorize(
     head: &tonic::Request<()>,
     method: Method,
 ) -> Result<(), Status> {
-    if method.kind == Kind::Membership && gate.mode().is_root_operator() {
+    if method.kind == Kind::Membership && gate.mode().treats_root_as_operator() {
         return gate.admit(head, Need::Root).await.map(drop);
     }
     if !method.is_etcd_api() {
@@ -117,7 +117,7 @@ pub(crate) async fn guard(
     let extensions = head.extensions();
     if let Err(refusal) = authorize(&gate, &head, method).await {
         audit_refusal(uri.path(), extensions);
-        let advice = if method.kind == Kind::Membership && !gate.mode().is_root_operator() {
+        let advice = if method.kind == Kind::Membership && !gate.mode().treats_root_as_operator() {
             "; only operators change members: ask one"
         } else {
             ""

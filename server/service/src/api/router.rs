@@ -88,7 +88,7 @@ pub(crate) fn serve(
         // This field has no HTTP routes, but the rules by which a request selects its group.
         routes: Some(node.gate.backend().routes().clone()),
         forwarder: Some(Forwarder::new(node.clone(), agent)),
-        requests: call_metrics,
+        metrics: call_metrics,
         admission: Arc::clone(&node.gate.admission),
         failed,
     };

@@ -28,7 +28,7 @@ pub async fn serve(services: tonic::service::Routes) -> String {
     let dispatcher = Dispatcher {
         kv_service: None::<KvServer<KvService<GroupOfOne>>>,
         router: services.into_axum_router(),
-        requests: Arc::default(),
+        metrics: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
         routes: None,

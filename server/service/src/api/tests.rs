@@ -76,7 +76,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_node_that_has_faile
     let dispatcher = Dispatcher {
         kv_service: None,
         router: Router::new(),
-        requests: Arc::default(),
+        metrics: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
         routes: None,
@@ -106,7 +106,7 @@ async fn a_client_that_goes_on_elsewhere_is_sent_away_from_a_group_that_has_move
     let dispatcher = Dispatcher {
         kv_service: Some(KvServer::new(KvService::new(Gate::new(backend)))),
         router: Router::new(),
-        requests: Arc::default(),
+        metrics: Arc::default(),
         admission: Admission::new(&ClientLimits::default(), Arc::default()),
         access: None,
         routes: None,

@@ -111,7 +111,7 @@ impl RoundKind {
     fn streams(self) -> Streams {
         match self {
             Self::SliceOnly => Streams::Slice,
-            Self::MayUploadBase => Streams::Both,
+            Self::MayUploadBase => Streams::SliceAndBase,
         }
     }
 }

@@ -390,7 +390,7 @@ impl Shipper {
             .map(|it| version_of(it.in_directory()));
         let stored_generation = stored_version.map(|(generation, _)| generation);
         // A replica is sealed if its group is deleted, or a quorum recovery has left it out.
-        records.current_leader().is_some()
+        records.recent_leader_contact().is_some()
             && stored_generation <= records.cluster().map(|own| own.generation)
             && !records.is_sealed(group, self.node.about.node)
     }

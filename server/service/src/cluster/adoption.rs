@@ -127,7 +127,7 @@ impl Agent {
         let mut description = Description {
             node: Some(self.own_record()),
             // The field says whether this node has had a recent response from the directory's leader.
-            hears_leader: self.records().current_leader().is_some(),
+            hears_leader: self.records().recent_leader_contact().is_some(),
             ..Description::default()
         };
         let is_etcd_member = self.node.gate.mode().member().is_some();

@@ -212,7 +212,7 @@ impl Agent {
             if is_periodic {
                 next_periodic_at = Instant::now() + follow::UNFIT_REPORT_PERIOD;
             }
-            let Some(Contact { leader, term, .. }) = self.records().current_leader() else {
+            let Some(Contact { leader, term, .. }) = self.records().recent_leader_contact() else {
                 continue;
             };
             // A quorum recovery of the directory may have lost this node's record, and the leader then ignores its reports. The

@@ -326,7 +326,7 @@ impl Leader {
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
                 // The fence is not logged yet, but it only gives the group a name or lets it serve again. A warning is enough.
-                Completion::Unlogged(record) => {
+                Completion::DoneBeforeFence(record) => {
                     group.clone_from(record);
                     changed.warnings.push(format!(
                         "group {} has not logged the change yet, and does so when it has a quorum",

@@ -78,7 +78,7 @@ impl Agent {
         let group_description = self.describe_replica(group, membership);
         let is_recorded = (self.records().read().group(group.0))
             .is_some_and(|record| same_group(record, &group_description));
-        if !is_recorded && self.records().current_leader().is_some() {
+        if !is_recorded && self.records().recent_leader_contact().is_some() {
             match self
                 .submit_best_effort(Order::Register(group_description))
                 .await

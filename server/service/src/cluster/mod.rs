@@ -133,7 +133,9 @@ impl Agent {
             agent.join().await;
             agent.wait_until(|| agent.is_enrolled()).await;
             // Tell the engine that the directory now manages its replicas.
-            agent.records().supervise(agent.node.host.supervision());
+            agent
+                .records()
+                .keep_outcasts_if_enrolled(agent.node.host.supervision());
             let mut tasks = JoinSet::new();
             tasks.spawn_boxed(Arc::clone(&agent).expire_exports());
             tasks.spawn_boxed(Arc::clone(&agent).keep_records_current());
@@ -227,7 +229,7 @@ impl Agent {
         self.check_enrolled()?;
         let (order, started_at) = (SubmitRequest { order: Some(order) }, Instant::now());
         let outcome = loop {
-            let submitted = match self.records().current_leader() {
+            let submitted = match self.records().recent_leader_contact() {
                 Some(contact) => self.submit_to(contact.leader, order.clone()).await,
                 None => Err(no_leader()),
             };

@@ -108,8 +108,9 @@ impl Peer for Agent {
         let leader_by_local_replica = records
             .directory()
             .and_then(|group| self.node.events.leader(group));
-        let leader =
-            leader_by_local_replica.or(records.current_leader().map(|contact| contact.leader));
+        let leader = leader_by_local_replica.or(records
+            .recent_leader_contact()
+            .map(|contact| contact.leader));
         // The response names the leader, and carries the records that the sender lacks.
         let response = follow::response(&records.read(), &senders_copy, leader, term);
         Ok(Response::new(response))

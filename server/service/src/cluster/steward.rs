@@ -93,7 +93,7 @@ impl Agent {
     pub(super) fn with_steward<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
         // The catalog is the local copy of the records. It is current if the directory's leader has responded recently. That contact
         // is checked first, so that the records below are at least as new as the version that the leader has confirmed.
-        let is_catalog_current = self.records().current_leader().is_some();
+        let is_catalog_current = self.records().recent_leader_contact().is_some();
         decide(&Steward {
             node: self.node.about.node,
             catalog: &self.records().read(),

@@ -50,11 +50,15 @@ pub(crate) struct MemoryShares {
 impl MemoryShares {
     /// Returns the budgets of a node without indexes. `system_limit` is in bytes, and `None` if it is unknown.
     pub fn of(settings: &NodeSettings, system_limit: Option<u64>) -> Self {
-        Self::beside(settings, system_limit, 0)
+        Self::with_indexes(settings, system_limit, 0)
     }
 
     /// Returns the budgets that remain while the indexes take `index_bytes`.
-    pub fn beside(settings: &NodeSettings, system_limit: Option<u64>, index_bytes: u64) -> Self {
+    pub fn with_indexes(
+        settings: &NodeSettings,
+        system_limit: Option<u64>,
+        index_bytes: u64,
+    ) -> Self {
         let config = &settings.config;
         // The default is half of the system limit, or 4 GiB if that is unknown.
         let default_total = || system_limit.map_or(4 << 30, |limit| limit / 2);
@@ -150,7 +154,8 @@ mod tests {
             (2048, 256, (256, 256, 32_768)),
         ] {
             let limits =
-                MemoryShares::beside(&settings, Some(limit_mib << 20), index_mib << 20).clients;
+                MemoryShares::with_indexes(&settings, Some(limit_mib << 20), index_mib << 20)
+                    .clients;
             let found = (
                 limits.answer_bytes >> 20,
                 limits.request_bytes >> 20,
@@ -168,7 +173,7 @@ mod tests {
     fn a_lowered_budget_leaves_room_for_one_large_response() {
         for (limit_mib, index_mib, want_mib) in [(256, 96, 0), (512, 0, 172), (768, 0, 192)] {
             let settings = NodeSettings::default();
-            let all = MemoryShares::beside(&settings, Some(limit_mib << 20), index_mib << 20);
+            let all = MemoryShares::with_indexes(&settings, Some(limit_mib << 20), index_mib << 20);
             assert_eq!(all.large_response >> 20, want_mib);
             let at_once = 2 * all.large_response + all.clients.answer_bytes - all.large_deposit;
             assert!(BASE_BYTES + at_once as u64 <= (limit_mib - index_mib) << 20);

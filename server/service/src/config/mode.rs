@@ -36,7 +36,7 @@ impl Mode {
     }
 
     /// Whether a group's user `root` is the node's operator, and so may change the members, and export data without a quorum.
-    pub fn is_root_operator(&self) -> bool {
+    pub fn treats_root_as_operator(&self) -> bool {
         self.node_auth_group().is_some()
     }
 

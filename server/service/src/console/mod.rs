@@ -113,7 +113,7 @@ impl Console {
     }
 
     /// Samples the node's counters periodically for its history of rates, until the future is dropped.
-    pub async fn keep_history(self: Arc<Self>) {
+    pub async fn sample_history(self: Arc<Self>) {
         self.reporter.history.run_sampler(self.node()).await;
     }
 

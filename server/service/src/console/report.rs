@@ -125,7 +125,7 @@ impl Reporter {
             ..
         } = self.node();
         // The verdicts are the conclusions of the node's health checks.
-        let verdicts = self.node().judge();
+        let verdicts = self.node().evaluate_health();
         // The engine's `survey` summarises the Raft state of each group, sorted by id.
         let summaries = host.survey(&events.connected()).await;
         let mut groups: Vec<_> = summaries

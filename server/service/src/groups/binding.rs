@@ -69,7 +69,7 @@ impl<B: Backend> Binding<B> {
     }
 
     /// Waits until [`Self::check`] fails, and returns its status.
-    pub async fn broken(&self) -> Status {
+    pub async fn wait_until_broken(&self) -> Status {
         // `alarm` is a wake-up signal. It fires when the group's name changes, and each second while the group is out of service
         // on this node.
         let group_changed = self.gate.alarm(self.group);
@@ -91,9 +91,9 @@ impl<B: Backend> Binding<B> {
     ) -> Result<T, Status> {
         tokio::select! {
             biased;
-            status = self.broken() => Err(status),
+            status = self.wait_until_broken() => Err(status),
             result = call => self.check().and(result),
-            status = self.gate.evicted(self.group) => Err(status),
+            status = self.gate.wait_for_eviction(self.group) => Err(status),
         }
     }
 }

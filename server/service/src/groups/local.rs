@@ -128,7 +128,7 @@ impl HostBackend {
 
     /// Adds the parts that only a running node has: the transport, the copy of the directory's records, and the settings by which
     /// clients find a group. The transport is used to ask peers for their addresses and for the remaining time of leases.
-    pub(crate) fn on_node(
+    pub(crate) fn with_node_parts(
         mut self,
         transport: Arc<TcpTransport>,
         records: Arc<LocalRecords>,
@@ -189,7 +189,9 @@ impl Backend for HostBackend {
     ) -> Result<ApplyOutcome, BackendError> {
         // A node with a full disk keeps a reserve for the groups whose quorum needs it. It rejects ("declines") the entries of other
         // groups.
-        if self.host.machine().lacks_room_for(group) || self.verdicts().declined.contains(&group) {
+        if self.host.machine().lacks_room_for_group(group)
+            || self.verdicts().declined.contains(&group)
+        {
             return Err(BackendError::DiskFull);
         }
         // The store is "stopped" if its last write failed for lack of disk space.

@@ -122,7 +122,7 @@ impl LocalRecords {
     }
 
     /// Returns the last contact with the directory's leader, if it is so recent that the copy counts as current.
-    pub(crate) fn current_leader(&self) -> Option<Contact> {
+    pub(crate) fn recent_leader_contact(&self) -> Option<Contact> {
         self.contact().filter(|contact| contact.is_current(now()))
     }
 
@@ -185,7 +185,7 @@ impl LocalRecords {
     }
 
     /// Calls [`Self::keep_outcasts`] if this node is enrolled.
-    pub(crate) fn supervise(&self, supervision: &Arc<Supervision>) {
+    pub(crate) fn keep_outcasts_if_enrolled(&self, supervision: &Arc<Supervision>) {
         if self.is_enrolled() {
             self.keep_outcasts(supervision);
         }
@@ -240,7 +240,9 @@ impl LocalRecords {
 
     /// Returns a predicate that tells whether a group was imported from a snapshot for a tenant, and does not serve it yet.
     /// Clients cannot reach such a group, so the state machine pauses its leases.
-    pub(crate) fn imports(self: &Arc<Self>) -> Box<dyn Fn(GroupId) -> bool + Send + Sync> {
+    pub(crate) fn pending_import_check(
+        self: &Arc<Self>,
+    ) -> Box<dyn Fn(GroupId) -> bool + Send + Sync> {
         let records = Arc::clone(self);
         Box::new(move |group| records.read().group(group.0).is_some_and(is_import))
     }

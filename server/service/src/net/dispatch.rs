@@ -100,7 +100,7 @@ pub(crate) struct Dispatcher<K> {
     /// The router for all other services, and for the HTTP pages.
     pub router: Router,
     /// The metrics that count each call.
-    pub requests: Arc<CallMetrics>,
+    pub metrics: Arc<CallMetrics>,
     /// The node's rate limits and memory budgets.
     pub admission: Arc<Admission>,
     /// Nonzero if the log or the store has failed.
@@ -133,8 +133,8 @@ impl<K: DirectKvService> Dispatcher<K> {
         // The outcome decides how the call affects the connection's balance. A data call with a single request is paid for by its
         // group. A request for an HTTP page costs as much as a failed call.
         let outcome = match is_grpc_call {
-            true if method.is_data() && !method.has_request_stream() => Outcome::Paid,
-            true => Outcome::Served,
+            true if method.is_data() && !method.has_request_stream() => Outcome::ChargedToGroup,
+            true => Outcome::ServedWithoutGroupCharge,
             false => Outcome::Failed,
         };
         // `REFUSED_STREAM` makes the client's library retry such a call on another connection.
@@ -250,7 +250,7 @@ impl<K: DirectKvService> Dispatcher<K> {
             request.uri().path(),
             reservations.group.get().map(Arc::as_ref),
         );
-        (self.requests.begin_for(path, group), resolved)
+        (self.metrics.begin_for(path, group), resolved)
     }
 
     /// Attaches to a request its client's identity and address, the group of its port, and its authority.
@@ -667,7 +667,7 @@ mod tests {
             reservations: None,
             deadline: None,
             is_node_api: false,
-            outcome: Outcome::Served,
+            outcome: Outcome::ServedWithoutGroupCharge,
             is_refused_by_failed_node: false,
             is_retryable_once_started: false,
         };
@@ -683,7 +683,7 @@ mod tests {
             reservations: None,
             deadline: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_node_api,
-            outcome: Outcome::Served,
+            outcome: Outcome::ServedWithoutGroupCharge,
             is_refused_by_failed_node: false,
             is_retryable_once_started: false,
         };

@@ -38,7 +38,7 @@ use super::listen_options::{Accepted, ExtraListeners, Io, ListenOptions, accept}
 use crate::access::certificate::ClientCertificate;
 use crate::access::chain::without_unrelated;
 use crate::access::tls::{Certificates, handshake_failure};
-use crate::admission::address::{ConnectionRate, FrameCredit, FrameLimiter};
+use crate::admission::address::{ConnectionRate, FrameBalance, FrameLimiter};
 use crate::admission::pacing::{Batches, Pacer};
 use crate::admission::{ConnectionSlot, ConnectionSlots, Tenants};
 
@@ -121,7 +121,7 @@ impl Connection {
 
     /// Enables the rate limit for received frames. Each frame is charged to `balance`, the connection's credit, and reads wait while
     /// the balance is negative. `tenants` holds the rate limit of each client address. Call this before the first read.
-    pub fn limit_frame_rate(&mut self, balance: Arc<FrameCredit>, tenants: Arc<Tenants>) {
+    pub fn limit_frame_rate(&mut self, balance: Arc<FrameBalance>, tenants: Arc<Tenants>) {
         if self.is_throttled {
             balance.on_throttled();
         }
@@ -347,7 +347,7 @@ impl AsyncRead for Connection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if let Some(limiter) = &mut self.frame_limiter {
-            ready!(limiter.poll_paid(cx));
+            ready!(limiter.poll_may_read(cx));
         }
         if let Some(pacer) = &self.pacer {
             ready!(pacer.poll_ready(cx));

@@ -94,8 +94,8 @@ impl Operations {
             groups: api_statuses.collect(),
             peers: self.peer_statuses(peers.collect()),
             log: Some(self.log_status(&space)),
-            // `judge` evaluates the node's health rules now.
-            condition: NodeCondition::from(self.node.judge().condition()).into(),
+            // `evaluate_health` evaluates the node's health rules now.
+            condition: NodeCondition::from(self.node.evaluate_health().condition()).into(),
         })
     }
 

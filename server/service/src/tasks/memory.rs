@@ -62,7 +62,8 @@ pub(crate) async fn watch(node: NodeParts) {
         }
 
         // The buffers are resized to fit into the memory that the indexes leave free.
-        let shares = MemoryShares::beside(&admission.settings, limit.bytes, memory.index_bytes);
+        let shares =
+            MemoryShares::with_indexes(&admission.settings, limit.bytes, memory.index_bytes);
         admission.resize(&shares);
 
         let interval =

@@ -24,7 +24,7 @@ use multiraft_server_service::config::values::{parse_duration, parse_group};
 use serde_json::json;
 
 use super::args::{BucketArgs, PointArgs};
-use super::{point_json, print_either};
+use super::{point_json, print_json_or_text};
 use crate::certs::ignore::ignore_secret;
 use crate::cli::export_file::{Destination, partial_file};
 use crate::cli::record_text::group_title;
@@ -122,7 +122,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
             (Some(newest), Some(time)) => format!("intact up to {newest}, complete until {time}"),
         };
         let text = format!("{}: {outcome}", group_title(group));
-        print_either(args.json, &json, &text)?;
+        print_json_or_text(args.json, &json, &text)?;
         total.objects += verdict.objects;
         total.key_ids.extend(verdict.key_ids);
         total.errors.extend(verdict.errors);
@@ -184,7 +184,7 @@ pub(super) async fn export(args: ExportPointArgs) -> Result<(), Failure> {
     let progress_line = || format!("writing {}", args.file.display());
     with_progress(print_note, progress_line, writing).await?;
     destination.finish(partial).await?;
-    print_either(
+    print_json_or_text(
         args.json,
         &point_json(&choice),
         &format!("wrote {}: {}", args.file.display(), choice.text()),

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::args::{BucketArgs, parse_time};
 use super::group_restore::restored_json;
-use super::{point_json, print_either};
+use super::{point_json, print_json_or_text};
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
 #[derive(Debug, Args)]
@@ -93,7 +93,7 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
         (json["outcome"], json["name"]) = (outcome_name.into(), group.name.clone().into());
         finished_count += 1;
         let text = format!("{finished_count}/{total} {title} {text}");
-        print_either(args.connection.json, &json, &text)?;
+        print_json_or_text(args.connection.json, &json, &text)?;
     }
     if failures.is_empty() {
         return Ok(());

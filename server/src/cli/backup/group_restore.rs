@@ -12,7 +12,7 @@ use multiraft_server_service::config::values::parse_group;
 use serde_json::Value;
 
 use super::args::{BucketArgs, PointArgs};
-use super::{point_json, print_either};
+use super::{point_json, print_json_or_text};
 use crate::cli::parsers::check_confirmed;
 use crate::cli::record_text::placement_text;
 use crate::cli::{ConnectionArgs, Failure};
@@ -83,8 +83,8 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
     let (choice, new_group) = group_restore::restore(request, location, &options).await?;
     let Some(new_group) = new_group else {
         let text = format!("the restore would give {}", choice.text());
-        // `print_either` prints the JSON with `--json`, and otherwise the text.
-        return print_either(args.connection.json, &point_json(&choice), &text);
+        // `print_json_or_text` prints the JSON with `--json`, and otherwise the text.
+        return print_json_or_text(args.connection.json, &point_json(&choice), &text);
     };
     let text = format!(
         "{}\nIt has {}, and goes on from revision {}",
@@ -92,7 +92,7 @@ pub(in crate::cli) async fn restore(args: RestoreArgs) -> Result<(), Failure> {
         choice.text(),
         new_group.first_revision
     );
-    print_either(
+    print_json_or_text(
         args.connection.json,
         &restored_json(&choice, &new_group),
         &text,

@@ -21,7 +21,7 @@ use multiraft_server_service::config::values::parse_group;
 use serde_json::{Value, json};
 
 use super::args::BucketArgs;
-use super::print_either;
+use super::print_json_or_text;
 use crate::cli::record_text::group_title;
 use crate::cli::{Failure, print_line, print_note};
 
@@ -69,7 +69,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
         // `lines` splits the objects by timeline.
         for timeline_objects in lines(&objects) {
             let (json, text) = describe(source, &group, timeline_objects);
-            print_either(args.json, &json, &text)?;
+            print_json_or_text(args.json, &json, &text)?;
         }
     }
     Ok(())

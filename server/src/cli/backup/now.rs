@@ -13,7 +13,7 @@ use multiraft_server_client::text::groups;
 use multiraft_server_service::config::values::parse_group;
 use serde_json::json;
 
-use super::print_either;
+use super::print_json_or_text;
 use crate::cli::record_text::group_title;
 use crate::cli::{ConnectionArgs, Failure, print_note};
 
@@ -57,7 +57,7 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
     let mut failed_count = 0;
     for group in &selected {
         match uploads.outcome(group) {
-            Ok(revision) => print_either(
+            Ok(revision) => print_json_or_text(
                 args.connection.json,
                 &json!({"groupId": group.group_id, "name": group.name, "revision": revision}),
                 &format!(

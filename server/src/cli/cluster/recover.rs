@@ -8,7 +8,7 @@ use clap::{Args, value_parser};
 use multiraft_server_client::cluster::Directory;
 use serde_json::json;
 
-use crate::cli::output::print_either;
+use crate::cli::output::print_json_or_text;
 use crate::cli::record_text::{nodes_text, print_changed};
 use crate::cli::{ConnectionArgs, Failure, consent};
 
@@ -64,5 +64,5 @@ pub(super) async fn recover_cluster(args: RecoverClusterArgs) -> Result<(), Fail
         nodes_text(&plan.lost),
         plan.code
     );
-    print_either(json, &fields, &text)
+    print_json_or_text(json, &fields, &text)
 }

@@ -21,7 +21,7 @@ use self::destination::{IfExists, Staged};
 use self::formats::{Bundle, Format};
 use crate::certs::credentials::{Request, Signed, Signer};
 use crate::certs::tenant::ClusterAuthority;
-use crate::cli::output::{print_either, print_note, print_unwrapped_note};
+use crate::cli::output::{print_json_or_text, print_note, print_unwrapped_note};
 use crate::cli::parsers::{Address, parse_address, parse_dns_label, parse_file_name};
 use crate::cli::record_text::{group_title, print_warnings};
 use crate::cli::{ConnectionArgs, Failure};
@@ -216,7 +216,7 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         "oldestGeneration": oldest_valid_generation,
         "files": files,
     });
-    print_either(args.connection.json, &json, &messages.join("\n"))
+    print_json_or_text(args.connection.json, &json, &messages.join("\n"))
 }
 
 /// Warns about two likely mistakes: nodes that do not check client certificates, and a Kamaji group whose history is never

@@ -95,7 +95,7 @@ pub(super) struct FullDisks {
     /// The peers to which a notice is in flight.
     sending: BTreeSet<NodeId>,
     /// The local groups whose quorum needs a full voter. They may use this node's reserve. The set is empty while this node has space.
-    needing: Arc<BTreeSet<GroupId>>,
+    needing_reserve: Arc<BTreeSet<GroupId>>,
     /// The groups whose entries this node rejects, to save space.
     declined: Arc<BTreeSet<GroupId>>,
     /// The backoff between attempts to transfer the leadership of groups that this node wants to decline.
@@ -154,7 +154,7 @@ impl FullDisks {
         verdicts
             .needing_full_voter_by_leader
             .insert(node, Arc::clone(&self.own_notice.groups));
-        verdicts.needing = Arc::clone(&self.needing);
+        verdicts.needing_reserve = Arc::clone(&self.needing_reserve);
         verdicts.declined = Arc::clone(&self.declined);
         self.notify(context, actions);
     }
@@ -184,14 +184,14 @@ impl FullDisks {
                 .collect(),
         );
 
-        let (needing, mut declined) = self.partition_by_need(context, verdicts);
+        let (needing_reserve, mut declined) = self.partition_by_need(context, verdicts);
         // Groups are declined only if another group needs the reserve, and half of that reserve is already used. The variants of
         // `FreeSpace` are ordered from most space to least.
         let is_half_of_reserve_used = context.observed.disk.free_space >= FreeSpace::FewDeletions;
-        if needing.is_empty() || !is_half_of_reserve_used {
+        if needing_reserve.is_empty() || !is_half_of_reserve_used {
             declined.clear();
         }
-        self.needing = Arc::new(needing);
+        self.needing_reserve = Arc::new(needing_reserve);
         let mut transfers = Vec::new();
         for led in led_groups {
             let is_target = |node: &NodeId| led.members.may_lead(*node) && !full.contains(node);

@@ -84,7 +84,7 @@ impl Followers {
             .take(MAX_IN_FLIGHT - self.in_flight.len())
         {
             self.in_flight.insert(group);
-            actions.push(Action::Test(group));
+            actions.push(Action::TestFollower(group));
         }
         self.behind.clone()
     }

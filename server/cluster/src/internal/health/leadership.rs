@@ -51,7 +51,7 @@ pub struct Leadership {
     /// The current outage, if there is one.
     outage: Option<Outage>,
     /// The number of past outages with a transfer, since the count was last reset.
-    outages: u32,
+    past_outages: u32,
     /// When the last outage with a transfer ended.
     recovered_at: Duration,
     /// The time at which the node will ask for leaderships again.
@@ -123,12 +123,12 @@ impl Leadership {
         if let Some(outage) = self.outage.take() {
             self.leads_again_at = Some(now + self.delay());
             if outage.has_transferred {
-                self.outages = self.outages.saturating_add(1);
+                self.past_outages = self.past_outages.saturating_add(1);
                 self.recovered_at = now;
             }
         }
         if now >= self.recovered_at + RESET_TIME + 4 * self.delay() {
-            self.outages = 0;
+            self.past_outages = 0;
         }
         self.leads_again_at
             .take_if(|at| now >= *at)
@@ -137,7 +137,7 @@ impl Leadership {
 
     /// Returns the outage delay.
     fn delay(&self) -> Duration {
-        match self.outages.checked_sub(UNDELAYED_OUTAGES) {
+        match self.past_outages.checked_sub(UNDELAYED_OUTAGES) {
             Some(doublings) => TRANSFER_TIMEOUT * (1 << doublings.min(MAX_DOUBLINGS)),
             None => Duration::ZERO,
         }

@@ -189,7 +189,7 @@ pub struct Unsettled {
     /// The replicas that know no leader.
     pub leaderless: BTreeSet<GroupId>,
     /// The replicas that know a leader, and are still replaying their logs.
-    pub led_replays: Vec<GroupId>,
+    pub replays_with_leader: Vec<GroupId>,
     /// The replicas that have their data but must not serve, each with the reason, such as a diverged log or a rolled-back disk.
     pub withdrawn: BTreeMap<GroupId, Withdrawal>,
     /// The replicas that are not admitted yet. A replica is *admitted* once its group's leader has confirmed it as a member.

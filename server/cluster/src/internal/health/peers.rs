@@ -212,7 +212,7 @@ impl Peers {
             if peer.in_flight_since.is_none() && now >= peer.next_request_at {
                 peer.in_flight_since = Some(now);
                 peer.next_request_at = now + CHECK_INTERVAL;
-                actions.push(Action::Ask(node, peer.check));
+                actions.push(Action::CheckPeer(node, peer.check));
             }
         }
     }

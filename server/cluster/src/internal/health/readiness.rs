@@ -53,7 +53,7 @@ pub(super) struct Readiness {
     /// The time at which the node had started all its services.
     started_at: Option<Duration>,
     /// The replicas that existed at startup, and have not caught up yet.
-    behind: Vec<GroupId>,
+    not_caught_up: Vec<GroupId>,
     /// The last time at which any of those replicas was able to catch up: it had a leader on another node, and there was disk space.
     could_catch_up_at: Duration,
     /// Whether the seat is known to be healed. It is not checked again after that.
@@ -77,7 +77,7 @@ impl Readiness {
         actions.extend(self.announce_leaderless(context));
         self.track_startup(context, verdicts);
         let unhealed = self.check_seat(context).err();
-        let is_catching_up = self.started_at.is_none() || !self.behind.is_empty();
+        let is_catching_up = self.started_at.is_none() || !self.not_caught_up.is_empty();
         verdicts
             .unusable_reason()
             .map(Unready::Unusable)
@@ -119,14 +119,14 @@ impl Readiness {
         let lookups = context.observed.lookups;
         if self.started_at.is_none() && context.observed.has_started {
             self.started_at = Some(context.now);
-            self.behind = lookups.groups();
+            self.not_caught_up = lookups.groups();
         }
         let has_remote_leader = |replica: Replica| {
             replica
                 .leader
                 .is_some_and(|leader| leader != context.settings.node)
         };
-        self.behind.retain(|group| {
+        self.not_caught_up.retain(|group| {
             let replica = lookups.replica(*group);
             // `Puts` means that the disk has space for all kinds of writes.
             let has_space = context.observed.disk.free_space == FreeSpace::Puts;
@@ -137,12 +137,12 @@ impl Readiness {
         });
         let cannot_catch_up =
             context.now > self.could_catch_up_at + context.settings.settling_time();
-        if !self.behind.is_empty()
+        if !self.not_caught_up.is_empty()
             && !self.is_starting(context.now)
             && cannot_catch_up
             && can_serve(context, verdicts)
         {
-            self.behind.clear();
+            self.not_caught_up.clear();
         }
     }
 

@@ -43,8 +43,8 @@ pub struct Verdicts {
     pub needing_full_voter_by_leader: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
     /// The groups that need this node's reserve, which is the disk space that a full node keeps for deletions. Every quorum of such
     /// a group includes a voter with a full disk.
-    pub needing: Arc<BTreeSet<GroupId>>,
-    /// The groups whose entries this node rejects, to leave its reserve to the groups in `needing`.
+    pub needing_reserve: Arc<BTreeSet<GroupId>>,
+    /// The groups whose entries this node rejects, to leave its reserve to the groups in `needing_reserve`.
     pub declined: Arc<BTreeSet<GroupId>>,
     /// The replicas that have had no leader for longer than an election takes.
     pub leaderless: BTreeSet<GroupId>,
@@ -114,7 +114,7 @@ impl Verdicts {
             lossy_peers: BTreeSet::new(),
             full_nodes: BTreeSet::new(),
             needing_full_voter_by_leader: BTreeMap::new(),
-            needing: Arc::default(),
+            needing_reserve: Arc::default(),
             declined: Arc::default(),
             leaderless: BTreeSet::new(),
             without_quorum: BTreeSet::new(),

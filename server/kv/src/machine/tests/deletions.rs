@@ -56,7 +56,7 @@ fn a_view_keeps_no_large_deletion_in_memory() {
     let views: [TakeView; 4] = [
         |it| Box::new(it.snapshot_group(GROUP).unwrap()),
         |it| Box::new(it.backup(GROUP, Index::ZERO, &|| true).unwrap()),
-        |it| Box::new(it.cut(GROUP, None, Streams::Both).unwrap()),
+        |it| Box::new(it.cut(GROUP, None, Streams::SliceAndBase).unwrap()),
         |it| Box::new(it.cut_with_digest(GROUP, Some(KEYS.into())).unwrap()),
     ];
     for (number, take_view) in views.into_iter().enumerate() {

@@ -14,8 +14,10 @@ use crate::machine::scheduler::MIN_IDLE_TIME;
 /// Runs the keeper's choice of idle groups as if so much time had passed since their last use.
 fn pass(machine: &KvMachine, time: Duration) {
     let slots = machine.inner.all_slots();
-    machine.inner.unload_idle(&slots, Instant::now());
-    machine.inner.unload_idle(&slots, Instant::now() + time);
+    machine.inner.queue_idle_unloads(&slots, Instant::now());
+    machine
+        .inner
+        .queue_idle_unloads(&slots, Instant::now() + time);
 }
 
 fn unload(machine: &KvMachine) {

@@ -125,9 +125,9 @@ impl<B: Backend> Lease for LeaseService<B> {
             tokio::select! {
                 () = keep_alive(requests, responses.clone(), reserve, renew) => {}
                 // The name no longer refers to this group.
-                status = binding.broken() => drop(responses.send(Err(status)).await),
+                status = binding.wait_until_broken() => drop(responses.send(Err(status)).await),
                 // This node can no longer serve the group, so the client must reconnect to another member.
-                status = gate.evicted(group) => drop(responses.send(Err(status)).await),
+                status = gate.wait_for_eviction(group) => drop(responses.send(Err(status)).await),
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))

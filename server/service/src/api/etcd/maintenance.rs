@@ -271,7 +271,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         // Only an operator may take a snapshot without a quorum, because the replica may then have outdated access rules.
         // On a node that replaces an etcd member, the user `root` is the operator. On other nodes, the caller needs the operator
         // role, and must not use a port that is dedicated to one group.
-        let is_operator = self.gate.mode().is_root_operator()
+        let is_operator = self.gate.mode().treats_root_as_operator()
             || (request.extensions().get::<DedicatedPort>().is_none()
                 && self
                     .gate

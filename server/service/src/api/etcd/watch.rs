@@ -91,11 +91,11 @@ impl<B: Backend> WatchService<B> {
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
         // Wait until the replica can serve reads. Give up if one election passes without a leader (the barrier returns `None`), or
-        // if this node can no longer serve the group (`evicted`).
+        // if this node can no longer serve the group (`wait_for_eviction`).
         let readiness = tokio::select! {
             biased;
             readiness = binding.gate.barrier_unless_leaderless(group, SERIALIZABLE) => readiness,
-            status = binding.gate.evicted(group) => Err(status),
+            status = binding.gate.wait_for_eviction(group) => Err(status),
         };
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         readiness.map_err(|status| {

@@ -189,7 +189,7 @@ async fn check_quorum<B: Backend>(gate: &Gate<B>, group: GroupId) -> Result<(), 
         return Err(Status::unavailable("RAFT NO LEADER"));
     }
     // The member was added as a voter, and is still a learner.
-    if gate.awaits_vote() {
+    if gate.awaits_promotion() {
         return Err(Status::unavailable("the member has no vote yet"));
     }
     // `false` selects a linearizable read.

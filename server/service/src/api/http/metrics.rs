@@ -58,7 +58,7 @@ pub struct Metrics {
     /// The measured round-trip times to peers.
     pub(crate) probes: group::Probes,
     /// The cached totals over the groups and the cached series of the cluster, with the time at which both were computed.
-    pub(crate) counted: Mutex<Option<(Instant, [Registry; 2])>>,
+    pub(crate) cached_series: Mutex<Option<(Instant, [Registry; 2])>>,
 }
 
 impl Metrics {
@@ -114,7 +114,7 @@ impl Metrics {
 
     /// Returns a page with the node's own series, and those in `others`.
     async fn page_with_node_series(&self, others: Vec<Registry>) -> Response {
-        let mut cache = self.counted.lock().await;
+        let mut cache = self.cached_series.lock().await;
         if cache
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= CACHE_PERIOD)
@@ -176,12 +176,16 @@ impl Metrics {
         }
     }
 
-    /// Serves the liveness or readiness check of the node itself. `judge` evaluates the node's current health.
+    /// Serves the liveness or readiness check of the node itself. `evaluate_health` evaluates the node's current health.
     fn node_check(&self, path: &str) -> Response {
         let failed = || NodeCondition::Failed.as_str_name().to_owned();
         let failure = match path {
-            "/healthz" => self.node.judge().disk.has_failed.then(failed),
-            "/readyz" => self.node.judge().unready.map(|reason| reason.to_string()),
+            "/healthz" => self.node.evaluate_health().disk.has_failed.then(failed),
+            "/readyz" => self
+                .node
+                .evaluate_health()
+                .unready
+                .map(|reason| reason.to_string()),
             _ => return StatusCode::NOT_FOUND.into_response(),
         };
         match failure {
@@ -285,7 +289,7 @@ impl Metrics {
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
             .set(1);
         registry.register("build_info", "The program", build);
-        let disk = self.node.judge().disk;
+        let disk = self.node.evaluate_health().disk;
         registry.register(
             "disk_full",
             "1 while writes are refused for lack of room",

@@ -153,7 +153,7 @@ impl EventHub {
     /// Returns the nodes that store the data of the groups that this node cannot serve itself.
     ///
     /// Those are the groups that it has left, and those whose local replica has no state or is still catching up.
-    pub(crate) fn remote_data_members(&self) -> Vec<(NodeId, PeerAddress)> {
+    pub(crate) fn data_members_of_unserved_groups(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
         let without_data = groups.filter(|group| self.lacks_data(group));

@@ -90,7 +90,7 @@ impl EventHub {
         // member yet. `has_admitted` and `knows_leader` are true if they hold for at least one replica.
         Unsettled {
             leaderless: node_state.leaderless.clone(),
-            led_replays: node_state
+            replays_with_leader: node_state
                 .replays_with_leader()
                 .map(|(group, _)| group)
                 .collect(),

@@ -65,7 +65,7 @@ impl<B: Backend> Gate<B> {
         let records = self.backend.records();
         let is_name_current = self.requested_name.is_none()
             || !records.is_enrolled()
-            || records.current_leader().is_some();
+            || records.recent_leader_contact().is_some();
         is_name_current && self.check_name_and_fence(group).is_ok()
     }
 

@@ -250,7 +250,7 @@ impl<B: Backend> Gate<B> {
             )));
         }
         // On a node that acts as an etcd member, the group's user `root` is the operator.
-        if self.mode().is_root_operator() && self.role(extensions)?.is_none() {
+        if self.mode().treats_root_as_operator() && self.role(extensions)?.is_none() {
             return Err(Status::permission_denied(
                 "while authentication is enabled, this needs a client certificate for the user root",
             ));

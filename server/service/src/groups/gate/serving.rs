@@ -95,7 +95,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Waits until a client's stream should move to another member, and returns the status that ends the stream.
-    pub(crate) async fn evicted(&self, group: GroupId) -> Status {
+    pub(crate) async fn wait_for_eviction(&self, group: GroupId) -> Status {
         // `alarm` fires each second while the group is out of service on this node.
         let (outage_signal, mut outage) = (self.alarm(group), Outage::default());
         let mut last_revision = None;

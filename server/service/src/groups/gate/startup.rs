@@ -27,7 +27,7 @@ impl<B: Backend> Gate<B> {
         if self.mode().member().is_none() || self.startup_complete.initialized() {
             return false;
         }
-        let is_ready = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_vote();
+        let is_ready = self.backend.is_current(EtcdMember::GROUP) && !self.awaits_promotion();
         if is_ready {
             self.startup_complete.set(()).ok(); // fails harmlessly if a waiting call is setting the cell too
         }
@@ -40,7 +40,7 @@ impl<B: Backend> Gate<B> {
     /// 1. a tool that replaces members one by one sees the member serve, and assumes that it votes, as it would in etcd;
     /// 2. the tool stops the next member;
     /// 3. the group has no quorum.
-    pub(crate) fn awaits_vote(&self) -> bool {
+    pub(crate) fn awaits_promotion(&self) -> bool {
         // The node id of an added member encodes the role ("invitation") with which it was added.
         let is_unpromoted = |node: u32| {
             Invitation::of(node) == Some(Invitation::Voter)
@@ -84,7 +84,8 @@ impl<B: Backend> Gate<B> {
     /// Waits until the member has caught up once. A member that was added as a voter also waits for its promotion.
     pub(crate) async fn startup_complete(&self) {
         let caught_up = async || {
-            while self.backend.read_barrier(EtcdMember::GROUP).await.is_err() || self.awaits_vote()
+            while self.backend.read_barrier(EtcdMember::GROUP).await.is_err()
+                || self.awaits_promotion()
             {
                 tokio::time::sleep(RETRY_PERIOD).await;
             }

@@ -121,7 +121,7 @@ impl<B: Backend> Gate<B> {
     /// Refuses a deletion whose previous values (`prev_kv`) would not fit into a response. Reading them would only waste memory.
     fn check_previous_values(&self, reach: &Reach, work: Work) -> Result<(), Status> {
         // `request_limit` is the size limit for this deletion's previous values. A request that does more than delete has none.
-        let Some(request_limit) = reach.most_previous_bytes() else {
+        let Some(request_limit) = reach.max_prev_kv_bytes() else {
             return Ok(());
         };
         // `answers().most()` is the maximum response memory that one group can reserve.

@@ -66,7 +66,7 @@ impl Monitor {
 impl NodeParts {
     /// Runs a step of the state machine, and returns verdicts that reflect all events so far. The caller must not hold any of the
     /// node's locks.
-    pub(crate) fn judge(&self) -> Arc<Verdicts> {
+    pub(crate) fn evaluate_health(&self) -> Arc<Verdicts> {
         let monitor = &self.gate.backend().monitor;
         let mut stepper = monitor.stepper.lock();
         let mut observations = observe::observe(self);

@@ -56,7 +56,7 @@ pub(crate) async fn members_at(
 }
 
 /// Asks a peer of this cluster for a group's term and members.
-pub(crate) async fn view_of(
+pub(crate) async fn request_term_and_members(
     transport: &TcpTransport,
     peer: NodeId,
     address: &PeerAddress,

@@ -67,8 +67,12 @@ impl Forwarder {
     fn members_of_all_groups(&self) -> Members {
         let mut cache = self.members_of_all_groups.lock();
         cache.take_if(|(listed_at, _)| listed_at.elapsed() > MEMBER_CACHE_TTL);
-        let (_, members) =
-            cache.get_or_insert_with(|| (Instant::now(), self.replicas().remote_data_members()));
+        let (_, members) = cache.get_or_insert_with(|| {
+            (
+                Instant::now(),
+                self.replicas().data_members_of_unserved_groups(),
+            )
+        });
         members.clone()
     }
 }

@@ -19,7 +19,7 @@ use multiraft_engine::types::NodeId;
 use tokio::time::sleep;
 
 use crate::config::EtcdMember;
-use crate::groups::local::peers::view_of;
+use crate::groups::local::peers::request_term_and_members;
 use crate::node::Node;
 
 const PERIOD: Duration = Duration::from_secs(2);
@@ -61,10 +61,10 @@ impl Node {
     /// Polls one peer. `LeftOut` is returned at once, and `PollAgain` only after the pause between two polls.
     async fn poll_peer_and_pause(&self, peer: NodeId, address: PeerAddress) -> PollOutcome {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
-        // `view_of` asks the peer for its term and its members. A peer that is merely behind may lack this member too, so the peer
+        // `request_term_and_members` asks the peer for its term and its members. A peer that is merely behind may lack this member too, so the peer
         // must also have seen a later recovery. Each recovery advances the term by `TERM_LEAP`, so `term / TERM_LEAP` counts them.
         if let Some((peer_term, peer_membership)) =
-            view_of(&parts.transport, peer, &address, group).await
+            request_term_and_members(&parts.transport, peer, &address, group).await
             && !peer_membership.members.contains_key(&parts.about.node)
             && let Some(own) = parts.host.status(&[group]).await.pop()
             && !own.is_joining

@@ -135,14 +135,14 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Serves the stream until the client disconnects, or must resume at another member. `Gate::evicted` completes in the second case.
+    /// Serves the stream until the client disconnects, or must resume at another member. `Gate::wait_for_eviction` completes in the second case.
     /// It runs beside the main loop, so that the stream ends even while a read hangs.
     pub async fn run(mut self, requests: Streaming<WatchRequest>) {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
             biased;
             () = self.run_loop(requests) => {}
-            status = binding.gate.evicted(group) => self.end(status).await.unwrap_or(()),
+            status = binding.gate.wait_for_eviction(group) => self.end(status).await.unwrap_or(()),
         }
     }
 
@@ -157,7 +157,7 @@ impl<B: Backend> Session<B> {
         progress_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut has_more_requests = true;
         let binding = Arc::clone(&self.binding);
-        let mut binding_broken = pin!(binding.broken());
+        let mut binding_broken = pin!(binding.wait_until_broken());
         loop {
             let has_more_events = match self.send_events().await {
                 Ok(has_more_events) => has_more_events,
@@ -515,7 +515,7 @@ impl<B: Backend> Session<B> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
         // `check_news` fails if the replica is cut off from new writes. That outage is ignored here, because `run` handles it through
-        // `Gate::evicted`.
+        // `Gate::wait_for_eviction`.
         let leader_check = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),

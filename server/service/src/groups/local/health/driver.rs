@@ -41,18 +41,18 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
             monitor.inputs.lock().push(outcome);
         }
         // This call runs one step of the state machine, which queues its actions in `monitor.stepper`.
-        node.judge();
+        node.evaluate_health();
         // A node with a full disk keeps a reserve of space for deletions. A group may use that reserve if it cannot form a quorum
-        // without a voter whose disk is full. `needing` lists those groups. The log and the store each have an account of their
+        // without a voter whose disk is full. `needing_reserve` lists those groups. The log and the store each have an account of their
         // disk space, which needs that list.
-        let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing);
+        let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing_reserve);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_dependent_groups(Arc::clone(&groups_using_reserve));
         }
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
             match action {
-                Action::Ask(peer, kind) => {
+                Action::CheckPeer(peer, kind) => {
                     drop(tasks.spawn_boxed(check_peer(node.clone(), peer, kind)));
                 }
                 Action::Notify(peer, parts) => {
@@ -61,7 +61,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::Visit(scope) => {
                     drop(tasks.spawn_boxed(read_replication_progress(node.clone(), scope)));
                 }
-                Action::Test(group) => {
+                Action::TestFollower(group) => {
                     drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
                 }
                 // Stop or resume requesting leaderships, or transfer all of them.
@@ -79,14 +79,14 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     }
 }
 
-/// Transfers the leadership of each group whose disk reads hang or fail. The store's `look_at_reads` finds those groups.
+/// Transfers the leadership of each group whose disk reads hang or fail. The store's `poll_failing_reads` finds those groups.
 fn transfer_groups_with_failing_reads(node: &NodeParts) {
     let other_leader = |group| {
         node.events
             .leader(group)
             .filter(|id| *id != node.about.node)
     };
-    for group in node.host.machine().look_at_reads(other_leader) {
+    for group in node.host.machine().poll_failing_reads(other_leader) {
         // The empty set means that no voter is excluded as the successor.
         node.gate.backend().hand_over(group, &BTreeSet::new());
     }

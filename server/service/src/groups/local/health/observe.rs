@@ -31,7 +31,7 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     let backend = node.gate.backend();
     // A node is enrolled once the directory (the group that lists all nodes and groups) has a record of it. The enrolment is
     // confirmed while the node has recent contact with the directory's leader.
-    let enrolment = if backend.records.current_leader().is_some() {
+    let enrolment = if backend.records.recent_leader_contact().is_some() {
         Enrolment::Confirmed
     } else if backend.records.is_enrolled() {
         Enrolment::Unconfirmed
