@@ -171,8 +171,7 @@ pub struct Node {
     server: JoinHandle<()>,
     /// The servers of the metrics pages, one for each address.
     metrics: Vec<JoinHandle<()>>,
-    /// The two tasks that start before the engine: one wakes watchers, and one declines the calls that peers forward while this node
-    /// is starting. Dropping the set ends both.
+    /// The tasks that start before the engine. Dropping the set ends them.
     _early_tasks: JoinSet<()>,
     /// The background tasks, such as the health checks. They are stopped first.
     background: JoinSet<()>,
@@ -244,9 +243,7 @@ impl Node {
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
         // The event hub learns which groups this node has left, and their last known members.
         events.record_left_groups(left_groups(&log, config.node));
-        let mut early_tasks = JoinSet::new();
-        early_tasks.spawn_boxed(events.waking());
-        early_tasks.spawn_boxed(forward::decline_calls(transport.tunnels()));
+        let early_tasks = spawn_early_tasks(&events, &transport);
         let host_parts = Parts {
             log: log.clone(),
             transport: transport.clone(),
@@ -256,9 +253,9 @@ impl Node {
             connections: events.clone(),
         };
         let engine = engine_config(config, &log, &memory);
+        // An *outcast* is a replica that a forced recovery of its group has left out. `keep_outcasts` stops it, but keeps its data.
         let host = Arc::new(if settings.mode.member().is_some() {
-            // As in etcd, a wiped member does not rejoin by itself. An *outcast* is a replica that a forced recovery of its group has
-            // left out. `keep_outcasts` stops such a replica, but keeps its data.
+            // As in etcd, a wiped member does not rejoin by itself.
             Host::start_without_rejoins(engine, host_parts)
                 .inspect(|host| records.keep_outcasts(host.supervision()))?
         } else {
@@ -407,6 +404,15 @@ fn set_limits(node: &NodeParts, config: &Config) {
         .tenants()
         .traces
         .set_threshold(config.slow_request);
+}
+
+/// Spawns the two tasks that start before the engine. One wakes watchers. The other declines the calls that peers forward while this
+/// node is starting.
+fn spawn_early_tasks(events: &Arc<EventHub>, transport: &TcpTransport) -> JoinSet<()> {
+    let mut tasks = JoinSet::new();
+    tasks.spawn_boxed(events.waking());
+    tasks.spawn_boxed(forward::decline_calls(transport.tunnels()));
+    tasks
 }
 
 /// Spawns the background tasks that maintain the node's groups.

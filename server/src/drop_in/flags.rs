@@ -96,7 +96,7 @@ impl Flags {
                 // The getters fail for a malformed value. Their results are not needed.
                 _ if table::is_switch(name) => drop(self.switch(name)?),
                 _ if table::is_listed(table::NUMBERS, name) => {
-                    drop(self.read(name, parse_integer)?);
+                    self.read(name, parse_integer)?;
                 }
                 _ if table::is_listed(table::DURATIONS, name) => drop(self.duration(name)?),
                 _ if name.ends_with("-urls") => drop(Url::all_of(self, name)?),

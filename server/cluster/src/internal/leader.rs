@@ -117,7 +117,7 @@ pub struct Leader {
     /// Whether a write has failed, which ends the term.
     has_failed: bool,
     /// The time for which this node has led in this term. Pauses of the process are not counted.
-    time_as_leader: Duration,
+    time_in_office: Duration,
     /// The monotonic time at which the last round began.
     last_round: Duration,
     /// The interval between comparisons of records. It doubles while some nodes do not report.
@@ -140,7 +140,7 @@ impl Leader {
             unwritten_batches: VecDeque::new(),
             response: Changed::default(),
             has_failed: false,
-            time_as_leader: Duration::ZERO,
+            time_in_office: Duration::ZERO,
             last_round: Duration::ZERO,
             compare_interval: MIN_COMPARE_INTERVAL,
         }
@@ -154,7 +154,7 @@ impl Leader {
             Input::Round(started_at) => {
                 let elapsed = started_at.saturating_sub(self.last_round);
                 self.last_round = started_at;
-                self.time_as_leader += elapsed.min(MAX_ROUND_TIME);
+                self.time_in_office += elapsed.min(MAX_ROUND_TIME);
                 let now = self.now(view);
                 self.begin_change(view)?.tick(now)
             }
@@ -170,7 +170,7 @@ impl Leader {
 
     fn now(&self, view: &View) -> Now {
         Now {
-            led: self.time_as_leader,
+            led: self.time_in_office,
             millis: view.millis,
         }
     }

@@ -357,9 +357,9 @@ mod tests {
         for size in 1..=bytes.len() {
             let mut counter =
                 FrameLimiter::new(Arc::default(), Some(7), FROM, Arc::default()).counter;
-            let counted: usize = bytes.chunks(size).map(|part| counter.count(part)).sum();
+            let frames: usize = bytes.chunks(size).map(|part| counter.count(part)).sum();
             // Each frame counts once, and the 1024 bytes of headers count as four more.
-            assert_eq!(counted, 1 + 1 + 1 + 5 + 1, "in parts of {size}");
+            assert_eq!(frames, 1 + 1 + 1 + 5 + 1, "in parts of {size}");
         }
     }
 

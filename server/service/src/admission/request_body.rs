@@ -178,7 +178,7 @@ impl RequestBody {
             (0..completed_messages).for_each(|_| {
                 self.call
                     .balance()
-                    .on_call(bytes, Outcome::ServedWithoutGroupCharge)
+                    .on_call(bytes, Outcome::ServedWithoutGroupCharge);
             });
         } else if let Some(balance) = self.call.balance_if_served() {
             balance.on_upload(bytes, completed_messages);

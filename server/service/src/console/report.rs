@@ -179,16 +179,15 @@ impl Reporter {
         let expiry = self.node().expiries().into_iter().flatten().min();
         // The refused files are the certificate, key and revocation files whose current contents are unusable.
         let refused_files = self.node().refused_files().into_iter();
+        let led_groups = counted_groups
+            .clone()
+            .filter(|it| it.leader == Some(about.node));
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             condition: NodeCondition::from(verdicts.condition()).into(),
-            groups: to_u32(counted_groups.clone().count()),
-            leads: to_u32(
-                counted_groups
-                    .filter(|summary| summary.leader == Some(about.node))
-                    .count(),
-            ),
+            groups: to_u32(counted_groups.count()),
+            leads: to_u32(led_groups.count()),
             cores: self.history.samples.lock().cores,
             memory_bytes: process::resident_bytes().unwrap_or_default(),
             memory_shortage: self.memory_shortage(),

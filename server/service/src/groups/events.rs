@@ -251,6 +251,41 @@ impl EventHub {
         self.peer_connected.notified().await;
         std::mem::take(&mut self.node_state.lock().newly_connected)
     }
+
+    /// Records a group's new term or leader, and publishes the event.
+    fn on_leader_updated(
+        &self,
+        node_state: &mut NodeState,
+        group: GroupId,
+        term: Term,
+        leader: Option<NodeId>,
+        now: SystemTime,
+    ) {
+        let group_state = node_state.groups.entry(group).or_default();
+        // An event that repeats the last term and leader is dropped.
+        if matches!(&group_state.last_leader_update, Some(last) if (last.term, last.leader) == (term, leader))
+        {
+            return;
+        }
+        let updated = LeaderUpdatedEvent {
+            group_id: group.0,
+            term: term.0,
+            leader: leader.map_or(0, |node| u64::from(node.get())),
+        };
+        let event = timestamped(now, Kind::LeaderUpdated(updated));
+        group_state.add_to_leader_history(term, leader, now);
+        group_state.last_leader_update = Some(LeaderUpdate {
+            term,
+            leader,
+            event: event.clone(),
+        });
+        node_state.update_leaderless(group, leader);
+        self.publish_unless_withheld(node_state, group, event);
+        // Winning an election also proves the replica's admission.
+        if leader == Some(self.node) {
+            self.on_admitted(node_state, group, now);
+        }
+    }
 }
 
 fn membership_changed(group: GroupId, node: NodeId) -> Kind {
@@ -352,32 +387,7 @@ impl EventSink for EventHub {
                     group,
                     term,
                     leader,
-                } => {
-                    let group_state = node_state.groups.entry(group).or_default();
-                    // An event that repeats the last term and leader is dropped.
-                    if matches!(&group_state.last_leader_update, Some(last) if (last.term, last.leader) == (term, leader))
-                    {
-                        continue;
-                    }
-                    let updated = LeaderUpdatedEvent {
-                        group_id: group.0,
-                        term: term.0,
-                        leader: leader.map_or(0, |node| u64::from(node.get())),
-                    };
-                    let event = timestamped(now, Kind::LeaderUpdated(updated));
-                    group_state.add_to_leader_history(term, leader, now);
-                    group_state.last_leader_update = Some(LeaderUpdate {
-                        term,
-                        leader,
-                        event: event.clone(),
-                    });
-                    node_state.update_leaderless(group, leader);
-                    self.publish_unless_withheld(&node_state, group, event);
-                    // Winning an election also proves the replica's admission.
-                    if leader == Some(self.node) {
-                        self.on_admitted(&mut node_state, group, now);
-                    }
-                }
+                } => self.on_leader_updated(&mut node_state, group, term, leader, now),
                 GroupEvent::Left { group } => {
                     node_state.forget_replay_and_admission(group);
                     node_state.withdrawn.remove(&group);

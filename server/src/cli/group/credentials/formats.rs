@@ -1,7 +1,7 @@
 //! Renders client credentials as the files, Kubernetes Secrets and settings that kubeadm, Cluster API and similar tools expect.
 //!
 //! `group credentials` calls this module. A tenant is the set of clients of one group, here usually a Kubernetes control plane.
-//! vCluster, HyperShift and Kamaji are programs that host such control planes.
+//! vCluster, `HyperShift` and Kamaji are programs that host such control planes.
 
 use std::path::Path;
 
