@@ -1,8 +1,10 @@
 //! The list of snapshot files, and all operations that create, rename or delete one.
 //!
 //! A file is written under a temporary name, and is *published* by a rename to its final name. It is then *listed*, which means that
-//! readers can open it. A corrupt file is *set aside*: it is unlisted, renamed and kept for diagnosis. The diagram shows the
-//! snapshot of group 7 at index 90. The number 3 makes the temporary name unique.
+//! readers can open it. A corrupt ("damaged") file is *set aside*: it is unlisted, renamed and kept for diagnosis. Each new file
+//! holds a *claim*, which is its reservation of disk space.
+//!
+//! The diagram shows the snapshot of group 7 at index 90. The number 3 makes the temporary name unique.
 //!
 //! ```text
 //! begin ─▶ 7-90-3.snap.tmp ─ write, sync ─▶ publish: rename, sync the directory ─▶ listed
@@ -39,7 +41,7 @@ pub(super) struct Listed {
     pub(super) snapshot: Snapshot,
     /// A unique number that distinguishes this file from a later one with the same name. A reader that finds corruption in a replaced
     /// file must not set the new file aside.
-    serial: u64,
+    file_id: u64,
     /// The file's reservation of disk space. A file from an earlier process has none.
     claim: Option<Arc<Claim>>,
 }
@@ -70,7 +72,7 @@ struct Table {
 }
 
 impl Table {
-    /// Returns a new unique number, for a temporary name or a `serial`.
+    /// Returns a new unique number, for a temporary name or a `file_id`.
     fn new_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
@@ -92,7 +94,8 @@ pub(super) struct Files {
     pub(super) limits: Limits,
     pub(super) claims: SpaceClaims,
     pub(super) metrics: SnapshotMetrics,
-    /// Striped locks, selected by group id. Groups with different locks can publish concurrently, and share a directory sync.
+    /// Striped locks, selected by group id modulo a prime. Groups with different locks can publish concurrently, so that one sync of
+    /// the directory can serve several of them.
     name_locks: [Mutex<()>; 61],
     table: Mutex<Table>,
 }
@@ -102,20 +105,21 @@ pub(super) struct Origin {
     files: Arc<Files>,
     group: GroupId,
     index: Index,
-    serial: u64,
+    file_id: u64,
     pub(super) claim: Option<Arc<Claim>>,
 }
 
 impl Origin {
-    /// Converts a read error into a `SnapshotError`, and sets the file aside if it is corrupt.
+    /// Converts a read error into a `SnapshotError`, and sets the file aside if it is corrupt. A file with a newer format version is
+    /// also reported as `Damaged`, but stays listed.
     pub(super) fn on_read_error(&self, error: ReadError) -> SnapshotError {
         let (group, index) = (self.group, self.index);
         let what = match error {
             ReadError::Format(FormatError::Damaged(what)) => {
-                self.files.set_aside(group, index, self.serial, what);
+                self.files.set_aside(group, index, self.file_id, what);
                 what
             }
-            ReadError::Format(FormatError::Newer(_)) => NEWER,
+            ReadError::Format(FormatError::Newer(_)) => NEWER_FORMAT,
             ReadError::Io(error) => return error.into(),
         };
         SnapshotError::Damaged { group, index, what }
@@ -131,7 +135,7 @@ impl Origin {
 }
 
 /// The error text for a file with a newer format version. Such a file is intact, so it is not set aside.
-const NEWER: &str = "a newer program wrote it";
+const NEWER_FORMAT: &str = "a newer program wrote it";
 
 impl Files {
     pub(super) fn new(disk: Arc<dyn Disk>, limits: Limits, claims: SpaceClaims) -> Self {
@@ -152,7 +156,7 @@ impl Files {
     /// Adds a complete and durable file to the list.
     pub(super) fn add_listed(&self, header: Header, claim: Option<Arc<Claim>>) {
         let mut table = self.table.lock();
-        let serial = table.new_number();
+        let file_id = table.new_number();
         let key = (header.group, header.snapshot.index);
         let snapshot = header.snapshot;
         table.groups_with_files.insert(header.group);
@@ -161,7 +165,7 @@ impl Files {
             key,
             Listed {
                 snapshot,
-                serial,
+                file_id,
                 claim,
             },
         );
@@ -211,13 +215,14 @@ impl Files {
             files: Arc::clone(self),
             group,
             index,
-            serial: listed.serial,
+            file_id: listed.file_id,
             claim: listed.claim,
         };
         let file = match self.disk.open(&Name::Complete(group, index).file_name()) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                self.unlist(group, index, listed.serial);
+                // The file was deleted or renamed, by another thread or from outside this process.
+                self.unlist(group, index, listed.file_id);
                 return Err(not_found());
             }
             Err(error) => return Err(origin.on_read_error(error.into())),
@@ -234,7 +239,7 @@ impl Files {
     }
 
     /// Returns whether this snapshot is already stored and intact, so that it need not be written again. Verifies every byte, and
-    /// sets a corrupt file aside.
+    /// sets a corrupt file aside. Fails if the intact file at this index has a different term or membership.
     pub(super) fn has_intact_copy(
         self: &Arc<Self>,
         header: &Header,
@@ -284,7 +289,9 @@ impl Files {
             Ok(file) => Ok(Temporary::new(Arc::clone(self), number, name, file, claim)),
             Err(error) => {
                 self.unregister_temporary(number);
-                Err(to_snapshot_error(error, announced_bytes.unwrap_or(0)))
+                // The error for a full disk reports the file's size, or 0 if that size is unknown.
+                let needed_bytes = announced_bytes.unwrap_or(0);
+                Err(to_snapshot_error(error, needed_bytes))
             }
         }
     }
@@ -294,6 +301,7 @@ impl Files {
     }
 
     /// Durably renames a complete, synced file to its final name. Deletes it instead if this snapshot is already stored.
+    /// Fails with `NotFound` if the group was removed while the file was written.
     pub(super) fn publish(
         &self,
         mut temporary: Temporary,
@@ -315,6 +323,7 @@ impl Files {
         }
         let from = temporary.name.as_deref().expect("published once");
         let name = Name::Complete(group, index).file_name();
+        // The group is recorded first, because the final name may reach the disk even if one of the next steps fails.
         self.table.lock().groups_with_files.insert(group);
         self.disk.rename(from, &name)?;
         // The temporary name is gone, so dropping `temporary` must delete nothing.
@@ -333,23 +342,23 @@ impl Files {
         Ok(())
     }
 
-    /// Removes a file from the list, unless a newer file has replaced it. Returns whether it was removed.
-    fn unlist(&self, group: GroupId, index: Index, serial: u64) -> bool {
+    /// Removes a file from the list, unless another file with the same name has replaced it. Returns whether it was removed.
+    fn unlist(&self, group: GroupId, index: Index, file_id: u64) -> bool {
         let listed_files = &mut self.table.lock().listed_files;
-        let is_same_file = |listed: &Listed| listed.serial == serial;
+        let is_same_file = |listed: &Listed| listed.file_id == file_id;
         listed_files.get(&(group, index)).is_some_and(is_same_file)
             && listed_files.remove(&(group, index)).is_some()
     }
 
     /// Unlists and renames a listed file that has turned out to be corrupt.
-    fn set_aside(&self, group: GroupId, index: Index, serial: u64, what: &'static str) {
+    fn set_aside(&self, group: GroupId, index: Index, file_id: u64, what: &'static str) {
         let _names = self.lock_names(group);
-        if self.unlist(group, index, serial) {
+        if self.unlist(group, index, file_id) {
             self.rename_damaged(group, index, what);
         }
     }
 
-    /// Renames a corrupt file that was found at startup.
+    /// Sets aside a corrupt file that was found at startup, and was therefore never listed.
     pub(super) fn set_aside_found(&self, group: GroupId, index: Index, what: &'static str) {
         let _names = self.lock_names(group);
         self.rename_damaged(group, index, what);
@@ -412,12 +421,13 @@ impl Files {
         if keep.is_none() {
             self.purge_group(group)?;
         }
-        let had_final_name = self.table.lock().groups_with_files.contains(&group);
+        // A group that has had no file with a final name needs no sync, because a crash cannot bring a snapshot of it back.
+        let has_had_files = self.table.lock().groups_with_files.contains(&group);
         let must_be_durable = match keep {
             None => true,
             Some(keep) => to_delete.last().is_some_and(|newest| *newest > keep),
         };
-        if had_final_name && must_be_durable {
+        if has_had_files && must_be_durable {
             self.disk.sync_dir()?;
         }
         if keep.is_none() {

@@ -7,13 +7,16 @@
 //!                                                         kind 2: the name of the next attached file
 //! trailer = a chunk of kind 3: | u64 bytes of the whole file | u64 chunks before this one | u32 running checksum |
 //! ```
+//! The header's *fixed part* is its first 40 bytes, and its `length` is that of the membership. A chunk's *head* is the three fields
+//! before its content.
+//!
 //! The state machine's state comes first. It may be followed by *attached files*, which are named files that belong to the state.
 //!
 //! The file is byte for byte the same on all nodes, and is sent to peers unchanged.
 //!
 //! A snapshot has four kinds of checksum, all CRC-32:
 //!
-//! - The *header's checksum* covers the rest of the header. That checksum and the layout of the first 40 bytes are the same in all
+//! - The *header's checksum* covers the rest of the header. That checksum and the layout of the fixed part are the same in all
 //!   versions, so that a newer file can be distinguished from a corrupt one.
 //! - A *chunk's checksum* covers the chunk, its number, and the snapshot's group, index and term. It therefore also detects a chunk or
 //!   trailer from another position or snapshot.
@@ -43,9 +46,9 @@ pub(crate) const MAX_CHUNK_BYTES: usize = 1 << 20;
 pub(crate) const MAX_NAME_BYTES: usize = 255;
 /// The maximum size of an encoded membership. A joint configuration of 64 members with 255-byte host names takes 34 KiB.
 pub(crate) const MAX_MEMBERSHIP_BYTES: usize = 1 << 20;
-/// Bytes of the header before the membership.
+/// Bytes of the header's fixed part, which precedes the membership.
 pub(crate) const HEADER_BYTES: usize = 40;
-/// Bytes of a chunk before its content.
+/// Bytes of a chunk's head, which precedes its content.
 pub(crate) const CHUNK_HEAD_BYTES: usize = 9;
 /// Bytes of the trailer.
 pub(crate) const TRAILER_BYTES: usize = CHUNK_HEAD_BYTES + TRAILER_CONTENT_BYTES;
@@ -94,33 +97,34 @@ impl Header {
 
     /// Returns the membership's length from the fixed part of the header, after checking it against its limit. Only
     /// [`Header::decode`] verifies the checksum.
-    pub(crate) fn membership_bytes(head: &[u8; HEADER_BYTES]) -> Result<usize, FormatError> {
-        if (&head[..]).get_u64_le() != MAGIC {
+    pub(crate) fn membership_bytes(fixed: &[u8; HEADER_BYTES]) -> Result<usize, FormatError> {
+        if (&fixed[..]).get_u64_le() != MAGIC {
             return Err(FormatError::Damaged("it does not begin like a snapshot"));
         }
-        let length = (&head[HEADER_CRC_OFFSET - 4..]).get_u32_le(); // the field before the checksum
+        let length = (&fixed[HEADER_CRC_OFFSET - 4..]).get_u32_le(); // the field before the checksum
         let length = usize::try_from(length).ok();
         let length = length.filter(|length| *length <= MAX_MEMBERSHIP_BYTES);
         length.ok_or(FormatError::Damaged("its membership is too long"))
     }
 
-    /// Decodes and verifies a complete header. `head` is its fixed part, and `membership` is the rest.
+    /// Decodes and verifies a complete header. `fixed` is its fixed part, and `membership` is the rest.
     pub(crate) fn decode(
-        head: &[u8; HEADER_BYTES],
+        fixed: &[u8; HEADER_BYTES],
         membership: &[u8],
     ) -> Result<Self, FormatError> {
-        if (&head[HEADER_CRC_OFFSET..]).get_u32_le()
-            != header_crc(&head[..HEADER_CRC_OFFSET], membership)
+        if (&fixed[HEADER_CRC_OFFSET..]).get_u32_le()
+            != header_crc(&fixed[..HEADER_CRC_OFFSET], membership)
         {
             return Err(FormatError::Damaged("header checksum mismatch"));
         }
-        let mut fields = &head[8..]; // skips the magic
+        let mut fields = &fixed[8..]; // skips the magic
         let version = fields.get_u32_le();
         if SNAPSHOT_FORMAT_VERSION < version {
             return Err(FormatError::Newer(version));
         }
         let group = GroupId(fields.get_u32_le());
         let (index, term) = (Index(fields.get_u64_le()), Term(fields.get_u64_le()));
+        // Versions and group ids start at 1, and a snapshot covers at least one entry.
         if version == 0 || group.0 == 0 || index == Index::ZERO {
             return Err(FormatError::Damaged("its header makes no sense"));
         }
@@ -144,9 +148,9 @@ impl Header {
     }
 }
 
-fn header_crc(head: &[u8], membership: &[u8]) -> u32 {
+fn header_crc(fields_before_crc: &[u8], membership: &[u8]) -> u32 {
     let mut hasher = Hasher::new();
-    hasher.update(head);
+    hasher.update(fields_before_crc);
     hasher.update(membership);
     hasher.finalize()
 }
@@ -312,7 +316,7 @@ impl Trailer {
     }
 
     /// Returns the file checksum, by continuing the running checksum over the trailer's own bytes.
-    pub(crate) fn checksum(self, seed: Seed) -> u32 {
+    pub(crate) fn file_checksum(self, seed: Seed) -> u32 {
         let mut hasher = Hasher::new_with_initial(self.crc);
         hasher.update(&self.encode(seed));
         hasher.finalize()

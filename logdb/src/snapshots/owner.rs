@@ -26,11 +26,14 @@ const OWNER_BYTES: usize = 20;
 
 /// Checks that the directory, whose files are `names`, belongs to `incarnation`.
 ///
-/// `OWNER` is written if it is missing. It is overwritten if it names another incarnation, and all snapshot files in the directory
-/// are temporary ones. That case is normal, because a log that is still empty gets a new incarnation at each start.
+/// In two cases the directory is bound to `incarnation` instead, by writing `OWNER`:
+/// - `OWNER` is missing.
+/// - `OWNER` names another incarnation, but the directory holds no snapshot, apart from temporary files. This case is normal,
+///   because a log that is still empty gets a new incarnation at each start.
 pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Result<(), Error> {
     let exists = |wanted: &str| names.iter().any(|name| name == wanted);
     let write_owner = || {
+        // A crash may have left `OWNER_TMP` behind, and `write` needs that name to be unused.
         let removed = if exists(OWNER_TMP) {
             disk.remove(OWNER_TMP)
         } else {
@@ -59,7 +62,8 @@ pub(super) fn check(disk: &dyn Disk, names: &[String], incarnation: u64) -> Resu
         return Ok(());
     }
     let mut snapshots = names.iter().filter_map(|name| Name::from_file_name(name));
-    if snapshots.all(|name| matches!(name, Name::Temporary(..))) {
+    let has_no_finished_snapshot = snapshots.all(|name| matches!(name, Name::Temporary(..)));
+    if has_no_finished_snapshot {
         return write_owner();
     }
     Err(Error::OtherIncarnation {

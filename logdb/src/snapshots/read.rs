@@ -5,9 +5,11 @@
 //!
 //! ```text
 //! Opened::read   verifies the header, the file's length and the trailer, in three reads however long the file is
-//! Chunks::next   reads and verifies one chunk; after the last one, verifies the checksum of the whole file
+//! Chunks::next   reads and verifies one chunk; after the last one, compares the running checksum with the trailer's
 //! Reader         streams the state, and then each attached file, to the state machine
 //! ```
+//! The *running checksum* covers all bytes before the trailer. The *file checksum* covers the trailer too.
+//!
 //! At most one chunk is in memory. A device error or an early end of the file counts as corruption, so that the node fetches
 //! another copy.
 
@@ -58,7 +60,7 @@ pub(crate) struct Opened {
     pub(crate) header: Header,
     /// The length of the file.
     pub(crate) bytes: u64,
-    /// The checksum of the whole file, according to its trailer.
+    /// The file checksum, which is derived from the trailer without reading the other chunks.
     pub(crate) checksum: u32,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) chunks: Chunks,
@@ -68,9 +70,9 @@ impl Opened {
     /// Reads and verifies a file's header and trailer.
     pub(crate) fn read(file: Arc<dyn DiskFile>) -> Result<Self, ReadError> {
         let bytes = file.len()?;
-        let mut head = [0; HEADER_BYTES];
-        file.read_exact_at(&mut head, 0)?;
-        let membership_bytes = Header::membership_bytes(&head)?;
+        let mut fixed_header = [0; HEADER_BYTES]; // the header without its membership
+        file.read_exact_at(&mut fixed_header, 0)?;
+        let membership_bytes = Header::membership_bytes(&fixed_header)?;
         let chunks_start = (HEADER_BYTES + membership_bytes) as u64;
         let trailer_start = bytes
             .checked_sub(TRAILER_BYTES as u64)
@@ -78,13 +80,13 @@ impl Opened {
             .ok_or(FormatError::Damaged("it is cut off"))?;
         let mut membership = vec![0; membership_bytes]; // at most 1 MiB, and not more than the file has
         file.read_exact_at(&mut membership, HEADER_BYTES as u64)?;
-        let header = Header::decode(&head, &membership)?;
+        let header = Header::decode(&fixed_header, &membership)?;
         let mut trailer = [0; TRAILER_BYTES];
         file.read_exact_at(&mut trailer, trailer_start)?;
         let seed = header.seed();
         let trailer = Trailer::decode(&trailer, seed, bytes)?;
         let mut sum = Hasher::new();
-        sum.update(&head);
+        sum.update(&fixed_header);
         sum.update(&membership);
         let chunks = Chunks {
             file: Arc::clone(&file),
@@ -99,7 +101,7 @@ impl Opened {
         Ok(Self {
             header,
             bytes,
-            checksum: trailer.checksum(seed),
+            checksum: trailer.file_checksum(seed),
             file,
             chunks,
         })
@@ -109,7 +111,7 @@ impl Opened {
     pub(crate) fn verify(mut self) -> Result<(), ReadError> {
         while let Some(kind) = self.chunks.next()? {
             if kind == Kind::File {
-                self.chunks.name()?;
+                self.chunks.name()?; // checks that the attached file's name is UTF-8
             }
         }
         Ok(())
@@ -135,8 +137,8 @@ pub(crate) struct Chunks {
 }
 
 impl Chunks {
-    /// Reads the next chunk into `content`, and returns its kind. After the last chunk, verifies the checksum of the
-    /// whole file and returns `None`.
+    /// Reads the next chunk into `content`, and returns its kind. On reaching the trailer, returns `None` if the chunk count and the
+    /// running checksum match the trailer's, and fails otherwise.
     fn next(&mut self) -> Result<Option<Kind>, ReadError> {
         self.content.clear();
         if self.at == self.end {
@@ -158,7 +160,7 @@ impl Chunks {
         self.content.resize(head.length, 0); // at most 1 MiB, and not more than the file has
         self.file.read_exact_at(&mut self.content, content_at)?;
         head.check(self.seed, self.number, &self.content)?;
-        // Only the trailer has the kind `End`.
+        // Only the trailer may have the kind `End`, and this chunk precedes the trailer.
         if head.kind == Kind::End {
             return Err(FormatError::Damaged("an end before the end").into());
         }
@@ -193,7 +195,7 @@ enum Position {
 pub(super) struct Reader {
     chunks: Chunks,
     position: Position,
-    /// Identifies the file, and reports any corruption in it to the snapshot store.
+    /// Identifies the snapshot file, so that it can be set aside (renamed and no longer used) if a read finds corruption.
     origin: Origin,
 }
 
@@ -206,12 +208,13 @@ impl Reader {
         }
     }
 
-    /// Reads the next chunk.
+    /// Reads the next chunk, and sets `position` according to its kind.
     fn advance(&mut self) -> io::Result<()> {
         let position = self.chunks.next().and_then(|kind| {
             Ok(match kind {
                 Some(Kind::Bytes) => Position::InPart { offset: 0 },
                 Some(Kind::File) => Position::BeforeFile(self.chunks.name()?),
+                // `next` reports the end as `None`, and never returns the kind `End`.
                 Some(Kind::End) | None => Position::End,
             })
         });
@@ -262,7 +265,7 @@ impl SnapshotIn for Reader {
                 Position::InPart { .. } => self.advance()?,
                 Position::BeforeFile(name) => {
                     let name = std::mem::take(name);
-                    // The current chunk holds the name, which must not be returned as data. The position therefore skips that chunk.
+                    // The current chunk holds the name, which must not be returned as data. The position is therefore that chunk's end.
                     let offset = self.chunks.content.len();
                     self.position = Position::InPart { offset };
                     return Ok(Some(name));
@@ -294,7 +297,7 @@ impl SnapshotFile for Outgoing {
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         if let Some(claim) = &self.claim {
-            // The node revokes ("recalls") a reservation when its disk fills up. The transfer then fails, which releases the file.
+            // The node can recall (revoke) the reservation when its disk fills up. The transfer then fails, and closes the file.
             claim.check_recall()?;
         }
         self.file.read_exact_at(buffer, offset)

@@ -15,8 +15,8 @@ use super::write::Temporary;
 pub(super) struct Incoming {
     temporary: Temporary,
     announced: Header,
-    bytes: u64,
-    checksum: u32,
+    announced_bytes: u64,
+    announced_checksum: u32,
 }
 
 impl Incoming {
@@ -24,13 +24,13 @@ impl Incoming {
         Self {
             temporary,
             announced,
-            bytes,
-            checksum,
+            announced_bytes: bytes,
+            announced_checksum: checksum,
         }
     }
 
     /// Counts and logs the refusal of the file, and returns the error. `what` is the reason.
-    fn damaged(&self, what: &'static str) -> SnapshotError {
+    fn refuse(&self, what: &'static str) -> SnapshotError {
         self.temporary.files.metrics.refused.inc();
         let (group, index) = (self.announced.group, self.announced.snapshot.index);
         tracing::warn!(%group, %index, what, "a snapshot from a peer is refused");
@@ -45,7 +45,7 @@ impl Incoming {
         if opened.header != self.announced {
             return Err(FormatError::Damaged("it is another snapshot than announced").into());
         }
-        if opened.checksum != self.checksum {
+        if opened.checksum != self.announced_checksum {
             return Err(FormatError::Damaged("its checksum is another than announced").into());
         }
         opened.verify()
@@ -58,34 +58,34 @@ impl IncomingSnapshot for Incoming {
     }
 
     fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        let count = bytes.len() as u64;
-        if self.bytes - self.temporary.written < count {
+        let remaining_bytes = self.announced_bytes - self.temporary.written;
+        if remaining_bytes < bytes.len() as u64 {
             let error = std::io::Error::from(std::io::ErrorKind::InvalidData);
             self.temporary.fail(error); // makes a later `finish` fail too
-            return Err(self.damaged("it is longer than announced"));
+            return Err(self.refuse("it is longer than announced"));
         }
-        let needed = self.bytes; // the size that the error reports if the disk is full
+        let needed_bytes = self.announced_bytes; // the size that the error reports if the disk is full
         let appended = self.temporary.append(bytes);
-        appended.map_err(|error| to_snapshot_error(error, needed))
+        appended.map_err(|error| to_snapshot_error(error, needed_bytes))
     }
 
     fn finish(mut self: Box<Self>) -> Result<(), SnapshotError> {
         self.temporary.check_not_failed()?;
-        if self.temporary.written != self.bytes {
-            return Err(self.damaged("it is shorter than announced"));
+        if self.temporary.written != self.announced_bytes {
+            return Err(self.refuse("it is shorter than announced"));
         }
         let synced = self.temporary.sync();
-        synced.map_err(|error| to_snapshot_error(error, self.bytes))?;
+        synced.map_err(|error| to_snapshot_error(error, self.announced_bytes))?;
         match self.check() {
             Ok(()) => {}
-            Err(ReadError::Format(FormatError::Damaged(what))) => return Err(self.damaged(what)),
+            Err(ReadError::Format(FormatError::Damaged(what))) => return Err(self.refuse(what)),
             Err(ReadError::Format(FormatError::Newer(_))) => {
-                return Err(self.damaged("its format is newer than this program"));
+                return Err(self.refuse("its format is newer than this program"));
             }
             Err(ReadError::Io(error)) => return Err(error.into()),
         }
+        // `files` manages the snapshot directory. If it already has this snapshot, returning drops and deletes the temporary file.
         let files = std::sync::Arc::clone(&self.temporary.files);
-        // `files` manages the snapshot directory. If it already has this snapshot, the temporary file is discarded.
         if files.has_intact_copy(&self.announced)? {
             return Ok(());
         }

@@ -1,7 +1,8 @@
 //! Writes a snapshot file under a temporary name. The file is synced as it grows. It is deleted unless the caller *publishes* it by
 //! giving it its final name.
 //!
-//! The file consists of a header, a sequence of *chunks* with one checksum each, and a trailer ([`super::format`]).
+//! The file consists of a header, a sequence of *chunks*, and a trailer ([`super::format`]). Each chunk starts with a *head*, which
+//! holds its length, kind and checksum.
 //!
 //! Invariants:
 //! - After an error, a file is never written, synced or published, because a failed sync may have dropped pages and marked them
@@ -28,7 +29,7 @@ pub(super) struct Temporary {
     /// The temporary name, or `None` once the file is published.
     pub(super) name: Option<String>,
     pub(super) file: Arc<dyn DiskFile>,
-    /// The disk space that the node has granted for the file. The node recalls the grant if the disk fills up.
+    /// The file's reservation of disk space. The node can *recall* (revoke) it if the disk fills up.
     pub(super) claim: Arc<Claim>,
     /// The file's length in bytes.
     pub(super) written: u64,
@@ -60,7 +61,7 @@ impl Temporary {
     /// Appends bytes to the file. Syncs periodically, because one large flush of dirty pages would delay the log's own syncs.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.check_not_failed()?;
-        // The file fails if its grant of disk space has been recalled.
+        // A recalled reservation means that the node needs the space, so the file is abandoned.
         if let Err(error) = self.claim.check_recall() {
             return Err(self.fail(error.into()));
         }
@@ -119,11 +120,11 @@ pub(super) struct Writer {
     out: Temporary,
     /// The seed of the file's chunk and trailer checksums.
     seed: Seed,
-    /// Space for a chunk's header, followed by the current chunk's content.
+    /// Space for a chunk's head, followed by the current chunk's content.
     chunk: Vec<u8>,
     /// The content size of a full chunk. Chunk boundaries depend only on the state's bytes, so equal states give equal files.
     chunk_bytes: usize,
-    /// The checksum of all bytes written so far, for the trailer.
+    /// The *running checksum* of all bytes written so far. The trailer stores its final value.
     checksum: Hasher,
     /// The number of chunks written so far.
     chunks: u64,
@@ -156,27 +157,27 @@ impl Writer {
         self.out.written + (self.chunk.len() + TRAILER_BYTES) as u64
     }
 
-    /// Appends bytes to the file, and adds them to the trailer's checksum.
+    /// Appends bytes to the file, and adds them to the running checksum.
     fn append_checksummed(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.out.append(bytes)?;
         self.checksum.update(bytes);
         Ok(())
     }
 
-    /// Writes the current chunk, unless it is empty.
-    fn end_chunk(&mut self) -> io::Result<()> {
+    /// Writes the chunk that is buffered in `self.chunk`, unless it has no content.
+    fn write_buffered_chunk(&mut self) -> io::Result<()> {
         if self.chunk.len() == CHUNK_HEAD_BYTES {
             return Ok(());
         }
         let mut chunk = std::mem::take(&mut self.chunk);
-        let result = self.put_chunk(Kind::Bytes, &mut chunk);
+        let result = self.write_chunk(Kind::Bytes, &mut chunk);
         chunk.truncate(CHUNK_HEAD_BYTES);
         self.chunk = chunk;
         result
     }
 
-    /// Writes one chunk. `chunk` begins with space for the chunk's header, which this function fills in: length, kind and checksum.
-    fn put_chunk(&mut self, kind: Kind, chunk: &mut [u8]) -> io::Result<()> {
+    /// Writes one chunk. `chunk` begins with space for the chunk's head, which this function fills in.
+    fn write_chunk(&mut self, kind: Kind, chunk: &mut [u8]) -> io::Result<()> {
         self.seed.write_chunk_head(self.chunks, kind, chunk);
         self.chunks += 1;
         self.append_checksummed(chunk)
@@ -184,7 +185,7 @@ impl Writer {
 
     /// Writes the trailer and syncs the file. The caller still has to publish it.
     pub(super) fn finish(mut self) -> io::Result<Temporary> {
-        self.end_chunk()?;
+        self.write_buffered_chunk()?;
         let trailer = Trailer {
             bytes: self.out.written + TRAILER_BYTES as u64,
             chunks: self.chunks,
@@ -203,7 +204,7 @@ impl Write for Writer {
         let count = free_bytes.min(bytes.len());
         self.chunk.extend_from_slice(&bytes[..count]);
         if count == free_bytes {
-            self.end_chunk()?;
+            self.write_buffered_chunk()?;
         }
         Ok(count)
     }
@@ -220,12 +221,13 @@ impl SnapshotOut for Writer {
         if MAX_NAME_BYTES < name.len() {
             let what = "a file's name in a snapshot is longer than 255 bytes";
             let error = io::Error::new(io::ErrorKind::InvalidInput, what);
-            // The snapshot must fail, because the following bytes would be appended to the preceding content.
+            // The whole snapshot must fail. If the caller ignored the error, this attached file's content would otherwise be
+            // appended to the state or to the previous attached file.
             return Err(self.out.fail(error));
         }
-        self.end_chunk()?;
+        self.write_buffered_chunk()?;
         let mut chunk = vec![0; CHUNK_HEAD_BYTES];
         chunk.extend_from_slice(name.as_bytes());
-        self.put_chunk(Kind::File, &mut chunk)
+        self.write_chunk(Kind::File, &mut chunk)
     }
 }
