@@ -1,7 +1,8 @@
 //! The write half of the connection that carries Raft messages to a peer. It packs messages into frames, and writes the frames.
 //!
 //! A thread that sends a message writes a small frame itself, if the socket accepts it without blocking. The connection's async
-//! task writes everything else: large frames, the remainder of a partial write, delayed messages and pings.
+//! task writes everything else: large frames, the remainder of a partial write, delayed messages and pings. A *ping* is an
+//! empty frame, which shows the peer that an idle connection is alive.
 
 use std::collections::VecDeque;
 use std::pin::pin;
@@ -32,8 +33,8 @@ pub(crate) struct FrameWriter {
     failure: Option<Error>,
     frames_sent: Counter,
     bytes_sent: Counter,
-    /// The heartbeats in the frame that is being built.
-    heartbeats: u32,
+    /// The number of Raft heartbeats in the frame that is being built.
+    heartbeats_in_frame: u32,
     heartbeats_per_frame: Histogram,
 }
 
@@ -52,7 +53,7 @@ impl FrameWriter {
             failure: None,
             frames_sent,
             bytes_sent,
-            heartbeats: 0,
+            heartbeats_in_frame: 0,
             heartbeats_per_frame,
         }
     }
@@ -73,14 +74,14 @@ impl FrameWriter {
             return self.finish_frame();
         }
         for item in items.drain(..) {
-            if self.push(&item) {
+            if self.try_add(&item) {
                 continue;
             }
             // The message does not fit into the current frame, so it is tried again in an empty one.
             if !self.builder.is_empty() {
                 self.finish_frame();
             }
-            if !self.push(&item) {
+            if !self.try_add(&item) {
                 on_oversized(&item);
             }
         }
@@ -91,16 +92,17 @@ impl FrameWriter {
     }
 
     /// Adds a message to the current frame, and returns false if it does not fit.
-    fn push(&mut self, item: &Item) -> bool {
+    fn try_add(&mut self, item: &Item) -> bool {
         let fits = self.builder.push(item).is_ok();
-        self.heartbeats += u32::from(fits && matches!(item.message, Message::Heartbeat { .. }));
+        let is_heartbeat = matches!(item.message, Message::Heartbeat { .. });
+        self.heartbeats_in_frame += u32::from(fits && is_heartbeat);
         fits
     }
 
     /// Completes the current frame, and queues its bytes for the next flush. An empty frame is a ping.
     fn finish_frame(&mut self) {
-        if self.heartbeats > 0 {
-            let heartbeats = std::mem::take(&mut self.heartbeats);
+        if self.heartbeats_in_frame > 0 {
+            let heartbeats = std::mem::take(&mut self.heartbeats_in_frame);
             self.heartbeats_per_frame.observe(heartbeats.into());
         }
         self.frames_sent.inc();
@@ -118,10 +120,12 @@ impl FrameWriter {
         }
     }
 
-    /// Writes as much as the socket accepts without blocking. Returns false if the connection's task must finish the flush.
+    /// Writes as much as the socket accepts without blocking. Returns false if bytes remain or the write has failed. The caller
+    /// must then wake the connection's task, whose next flush writes the remainder or returns the error.
     pub fn flush_now(&mut self) -> bool {
-        let flushed = pin!(self.flush()).poll(&mut Context::from_waker(Waker::noop()));
-        let Poll::Ready(result) = flushed else {
+        // The flush is polled once and then dropped. Its unwritten bytes stay in `self.unwritten`.
+        let polled = pin!(self.flush()).poll(&mut Context::from_waker(Waker::noop()));
+        let Poll::Ready(result) = polled else {
             return false;
         };
         self.failure = result.err();

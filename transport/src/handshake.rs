@@ -22,6 +22,14 @@
 //! sets the highest bit of the kind. Both ends then prove that they know the secret, directly after the hellos
 //! ([`crate::secret`]).
 //!
+//! The complete handshake has these steps. An older minor version omits some of them (see the list below).
+//!
+//! 1. The hellos.
+//! 2. The proofs of the cluster secret, if there is one.
+//! 3. Each end's process id and directory id, which the next section explains.
+//! 4. The dialler's own address, for messages and introductions.
+//! 5. Each end's address for clients, for messages only.
+//!
 //! # Who may connect
 //!
 //! The module `admission` decides which peers may connect. The handshake exchanges the data for two of its rules:
@@ -78,6 +86,8 @@ const MAJOR: u16 = 2;
 const MINOR: u16 = 8;
 /// The value of `to` in the hello of an inquiry that any node may answer.
 const ANY_NODE: u32 = 0;
+/// The acceptor sends this value instead of its process id to refuse a dialler whose twin is already connected.
+const REFUSED_AS_TWIN: u64 = 0;
 // The kinds of connection.
 const MESSAGES: u32 = 1;
 const SNAPSHOTS: u32 = 2;
@@ -116,7 +126,8 @@ pub(crate) struct Hello {
 }
 
 impl Hello {
-    fn peer(self) -> Peer {
+    /// Returns the sender's data from this hello. Later steps of the handshake fill in the fields that are `None`.
+    fn to_peer_info(self) -> Peer {
         Peer {
             incarnation: self.incarnation,
             minor: self.minor,
@@ -177,8 +188,8 @@ pub async fn connect_for_messages(
     let connecting = async {
         let (mut stream, mut peer_info) = dial(common, peer, address, MESSAGES).await?;
         if peer_info.minor >= ADDRESS_SINCE_MINOR {
-            let own = introduce::encode(&common.own);
-            stream.writer.send(&own).await?;
+            let own_address = introduce::encode(&common.own);
+            stream.writer.send(&own_address).await?;
         }
         if peer_info.minor >= CLIENT_ADDRESS_SINCE_MINOR {
             send_client_address(&mut stream, &common.config).await?;
@@ -206,7 +217,7 @@ pub async fn connect_for_snapshot(
     Ok(stream)
 }
 
-/// Opens a connection for an introduction. The caller must then send the address, and must apply a timeout.
+/// Opens a connection for an introduction. The caller must then send this node's address, and must apply a timeout.
 pub(crate) async fn connect_to_introduce(
     common: &Common,
     peer: NodeId,
@@ -231,7 +242,8 @@ pub(crate) async fn connect_to_inquire(
         .ok_or(Error::Refused("its version knows no inquiries"))
 }
 
-/// Opens a connection for an inquiry to whichever node listens at `address`. The caller must apply a timeout.
+/// Opens a connection for an inquiry to whichever node listens at `address`, and also returns that node's id and data. The caller
+/// must apply a timeout.
 pub(crate) async fn connect_to_any(
     common: &Common,
     address: &PeerAddress,
@@ -249,10 +261,11 @@ pub(crate) async fn connect_to_offer(
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
     common.admission.check_not_refused(peer)?;
-    Ok(dial_address(common, Some(peer), address, INQUIRY).await?.0)
+    let (stream, ..) = dial_address(common, Some(peer), address, INQUIRY).await?;
+    Ok(stream)
 }
 
-/// Connects to a peer, and runs the dialler's side of the handshake.
+/// Connects to a peer by any available route, and runs the dialler's side of the handshake.
 ///
 /// For an enrolled peer, the addresses in the [address book](crate::address_book) are tried before `address`. If the dial fails
 /// or is slow, the handshake runs on a standby connection instead, provided that the peer has offered one.
@@ -267,6 +280,7 @@ async fn dial(
     let connect = |address: PeerAddress| {
         Box::pin(async move {
             let (stream, _, peer_info) = dial_address(common, Some(peer), &address, kind).await?;
+            // The book remembers the address only if the node there has the registered incarnation.
             if common.admission.is_in_roster(peer, peer_info.incarnation) {
                 book.on_connected(peer, &address);
             }
@@ -287,7 +301,7 @@ async fn dial(
         .await
 }
 
-/// Connects to `address`, with or without TLS, and runs the handshake. If `expected` is `None`, any node may respond.
+/// Connects only to `address`, with or without TLS, and runs the handshake. If `expected` is `None`, any node may respond.
 async fn dial_address(
     common: &Common,
     expected: Option<NodeId>,
@@ -337,9 +351,11 @@ async fn run_as_dialler(
             }
             return Err(Error::Duplicate(peer));
         }
+        // The version that added the directory also added `ANY_NODE`. An older acceptor refuses this node's hello.
         (None, Some(_)) if theirs.minor < DIRECTORY_SINCE_MINOR => {
             return Err(Error::Refused("its version knows no directory"));
         }
+        // The peer's id was unknown before its hello, so these two checks could not run earlier.
         (None, Some(peer)) => {
             common.admission.check_not_refused(peer)?;
             stream.check_identity(config.cluster_id, peer)?;
@@ -359,11 +375,11 @@ async fn run_as_dialler(
     if let Some(secret) = credentials.secret() {
         prove_as_dialler(&mut stream, secret, [encode(ours), encode(theirs)]).await?;
     }
-    let mut peer_info = theirs.peer();
+    let mut peer_info = theirs.to_peer_info();
     if peer_info.minor >= PROCESS_SINCE_MINOR {
         send_process_and_directory(&mut stream, common, &peer_info).await?;
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        // The acceptor responds with process id 0 if a twin of this node is already connected to it.
+        // `None` stands for 0, which is `REFUSED_AS_TWIN`: a twin of this node is already connected to the acceptor.
         if process.is_none() {
             common.admission.twin.on_twin_detected();
             return Err(Error::Duplicate(config.node));
@@ -378,7 +394,8 @@ async fn run_as_dialler(
     Ok((stream, peer, peer_info))
 }
 
-/// Sends this process's id, followed by the directory's id if the peer's version expects it.
+/// Sends this process's id, followed by the directory's id if the peer's version expects it. A node that is not enrolled sends 0
+/// as the directory's id.
 async fn send_process_and_directory(
     stream: &mut Stream,
     common: &Common,
@@ -404,7 +421,8 @@ async fn read_directory(
 
 /// Runs the handshake on an incoming connection. The dialler gets a hello even if it is refused.
 ///
-/// `connected_process` returns the process id of a node that already has a connection for messages to this node.
+/// `connected_process` is called with the dialler's node id. It returns the id of the process that already has a connection for
+/// messages to this node under that node id, if there is one.
 pub async fn accept(
     stream: TcpStream,
     common: &Common,
@@ -418,7 +436,7 @@ pub async fn accept(
     .await
 }
 
-/// Reads the hello of a new connection.
+/// Runs the first part of `accept`: the TLS handshake, if there is one, and the read of the dialler's hello.
 pub(crate) async fn receive(
     stream: TcpStream,
     credentials: &Credentials,
@@ -428,7 +446,7 @@ pub(crate) async fn receive(
     Ok((stream, theirs))
 }
 
-/// Runs the acceptor's side of the handshake, after the dialler's hello has been read.
+/// Runs the remainder of `accept`, after the dialler's hello has been read.
 pub(crate) async fn respond(
     (mut stream, theirs): (Stream, Hello),
     common: &Common,
@@ -441,37 +459,39 @@ pub(crate) async fn respond(
     } = common;
     let ours = own_hello(common, theirs.from, theirs.kind);
     // If both ends have a secret, the hello is followed by a random challenge for the dialler's proof.
-    let random: [u8; RANDOM_BYTES] = rand::random();
-    let response = encode(ours);
+    let challenge: [u8; RANDOM_BYTES] = rand::random();
+    let our_hello = encode(ours);
     if ours.has_secret && theirs.has_secret {
         stream
             .writer
-            .send(&[&response[..], &random].concat())
+            .send(&[&our_hello[..], &challenge].concat())
             .await?;
     } else {
-        stream.writer.send(&response).await?;
+        stream.writer.send(&our_hello).await?;
     }
     check_hello(config, theirs)?;
     let is_from_self = theirs.from == ours.from && theirs.incarnation == ours.incarnation;
     if is_from_self && theirs.to == ANY_NODE {
-        return Err(Error::Closed); // this node's own inquiry has reached it
+        // This node has dialled an address to learn who listens there, and has reached itself. The dialling side learns that from
+        // the hello above, so the connection just ends.
+        return Err(Error::Closed);
     }
     let node = check_dialler(config, theirs)?;
     common.admission.check_not_refused(node)?;
     stream.check_identity(config.cluster_id, node)?;
     check_secrets(ours, theirs)?;
     if let Some(secret) = credentials.secret() {
-        prove_as_acceptor(&mut stream, secret, [encode(theirs), response], random).await?;
+        prove_as_acceptor(&mut stream, secret, [encode(theirs), our_hello], challenge).await?;
     }
-    let (mut peer_info, mut directory) = (theirs.peer(), None);
+    let (mut peer_info, mut directory) = (theirs.to_peer_info(), None);
     if theirs.minor >= PROCESS_SINCE_MINOR {
         let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
         peer_info.process = Some(process.ok_or(Error::Malformed("process 0"))?);
         directory = read_directory(&mut stream, &peer_info).await?;
-        // If another process is connected under the dialler's node id, refuse the dialler with process id 0.
+        // A process may replace its own connection. Another process with the same node id is a twin, and is refused.
         if connected_process(node).is_some_and(|existing| Some(existing) != process) {
             common.metrics.duplicates.inc();
-            stream.writer.send(&0_u64.to_le_bytes()).await?;
+            stream.writer.send(&REFUSED_AS_TWIN.to_le_bytes()).await?;
             return Err(Error::Duplicate(node));
         }
         send_process_and_directory(&mut stream, common, &peer_info).await?;
@@ -539,6 +559,7 @@ async fn read_dialler_address(stream: &mut Stream) -> Result<PeerAddress, Error>
     address.ok_or(Error::Malformed("port 0 in an introduction"))
 }
 
+/// Reads an address that the peer sends about itself. Returns `None` if the peer has no such address.
 async fn read_address(stream: &mut Stream) -> Result<Option<PeerAddress>, Error> {
     Ok(to_dialable(
         introduce::read(&mut stream.reader).await?,
@@ -600,7 +621,8 @@ fn check_hello(config: &Config, theirs: Hello) -> Result<(), Error> {
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }
-    if theirs.to != config.node.get() && (theirs.to, theirs.kind) != (ANY_NODE, INQUIRY) {
+    let is_for_any_node = theirs.to == ANY_NODE && theirs.kind == INQUIRY;
+    if theirs.to != config.node.get() && !is_for_any_node {
         return Err(Error::Node {
             expected: theirs.to,
             found: config.node.get(),
@@ -626,6 +648,7 @@ fn encode(hello: Hello) -> [u8; HELLO_BYTES] {
     out
 }
 
+/// Reads and decodes the peer's hello.
 pub(crate) async fn read(stream: &mut Stream) -> Result<Hello, Error> {
     let mut bytes = [0; HELLO_BYTES];
     stream.reader.read_exact(&mut bytes).await?;

@@ -13,9 +13,9 @@
 //! ```
 //! The receiver of a request depends on the tag at its beginning:
 //!
-//! - The transport itself serves the requests that find peers (`discovery.rs`), and those that offer the connection as a spare one
-//!   (`standby.rs`).
-//! - The application gets all other requests. It uses them to monitor other nodes. It could not use their client API for that,
+//! - The transport itself serves the requests that find peers (`discovery.rs`), and those that offer the connection as a *standby*
+//!   (`standby.rs`). The receiver keeps a standby connection open, and uses it later if it cannot dial the caller.
+//! - The application gets all other requests. It uses inquiries to monitor other nodes. It cannot use the client API of those nodes,
 //!   because a node has the credentials of a peer, but not those of a client.
 //!
 //! A caller may also open a *tunnel* instead of sending a request. The connection then carries an opaque byte stream (`tunnel.rs`).
@@ -89,8 +89,9 @@ impl Inquiries {
         receiver
     }
 
-    /// Serves one inquiry. `peer` holds the sender's node id and incarnation (data directory id). Returns the connection if the
-    /// peer opens a tunnel on it instead.
+    /// Serves one inquiry. `peer` holds the sender's node id and its incarnation, which is the random id of its data on disk.
+    ///
+    /// Returns `Some` with the connection if the peer opens a tunnel, which the caller must then serve. Returns `None` otherwise.
     pub async fn serve(
         &self,
         common: &Common,
@@ -101,10 +102,10 @@ impl Inquiries {
             .slots
             .take(from)
             .ok_or(Error::Refused("too many inquiries"))?;
-        let chain = stream.chain.clone();
+        let peer_certificates = stream.chain.clone();
         let serving = async {
-            // The request has a shorter time limit than the whole inquiry. If the network loses both the request and the peer's TCP
-            // close, the slot is therefore freed early.
+            // The request has a shorter time limit than the whole inquiry. A peer that vanishes before its request arrives would
+            // otherwise occupy the slot for all of `INQUIRY_TIME`.
             let reading =
                 tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
             let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
@@ -114,7 +115,7 @@ impl Inquiries {
                 let response = discovery::respond(common, peer, stream.remote, request).await?;
                 return write_message(&mut stream, &response).await.map(|()| None);
             }
-            // The peer offers this connection as a standby, which this node uses later if it cannot dial the peer.
+            // A node that uses standby connections accepts the peer's offer by echoing the tag.
             if request == standby::TAG && common.admission.has_standbys() {
                 write_message(&mut stream, standby::TAG).await?;
                 common.admission.standbys.keep(from, stream);
@@ -124,17 +125,17 @@ impl Inquiries {
                 tracing::debug!(%from, "an inquiry is dropped: the node may still be starting");
                 return Ok(None);
             };
-            let (answer, answered) = oneshot::channel();
+            let (response_sender, response_receiver) = oneshot::channel();
             to_application
                 .send(Inquiry {
                     from,
                     question: request,
-                    answer,
+                    answer: response_sender,
                 })
                 .await
                 .map_err(|_| Error::Closed)?;
             tokio::select! {
-                response = answered => write_message(&mut stream, &response.map_err(|_| Error::Closed)?).await?,
+                response = response_receiver => write_message(&mut stream, &response.map_err(|_| Error::Closed)?).await?,
                 // The peer sends nothing more, so this read ends when it closes the connection.
                 _ = stream.reader.read_u8() => {}
             }
@@ -143,7 +144,7 @@ impl Inquiries {
         tokio::select! {
             biased;
             // The inquiry ends early if the peer is banned, or its certificate no longer verifies.
-            error = common.admission.revoked(&common.credentials, from, &chain) => Err(error),
+            error = common.admission.revoked(&common.credentials, from, &peer_certificates) => Err(error),
             served = tokio::time::timeout(INQUIRY_TIME, serving) => served.unwrap_or(Err(Error::Silent)),
         }
     }
@@ -192,8 +193,8 @@ pub async fn inquire_as_visitor(
     .await
 }
 
-/// Like [`inquire_as_visitor`], for a caller that will later listen on `ports`. The dial may omit TLS only if one of those ports
-/// does.
+/// Like [`inquire_as_visitor`], for a caller that will later listen on `ports`. A caller with certificates may dial without TLS only
+/// if one of those ports has no TLS.
 #[doc(hidden)]
 pub async fn visit(
     (credentials, ports): (&Credentials, &PeerPorts),
@@ -201,11 +202,13 @@ pub async fn visit(
     address: &PeerAddress,
     request: &[u8],
 ) -> Result<(u64, Vec<u8>), Error> {
-    let visitor = NodeId::new(u32::MAX).ok_or(Error::Closed)?;
+    let visitor = NodeId::new(u32::MAX).ok_or(Error::Closed)?; // never fails: only id 0 is invalid
     // The cluster id and the node id may each need one correction.
     let mut corrections_left = 2;
     loop {
+        // The visitor has no incarnation, but the handshake refuses 0, so it sends a placeholder.
         let config = Config::new(cluster_id, visitor, /* incarnation */ u64::MAX);
+        // An inquiry's handshake does not send the caller's own address, so `address` serves as a placeholder for it.
         let mut common = Common::new(config, credentials.clone(), address.clone());
         common.admission.dialler.ports = ports.clone();
         match inquire(&common, peer, address, request).await {
@@ -229,6 +232,7 @@ pub async fn inquire_at(
     request: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let credentials = Credentials::open(&config.authentication, config.cluster_id, config.node)?;
+    // As in `visit`, `address` is a placeholder for the caller's own address.
     let common = Common::new(config, credentials, address.clone());
     let (mut stream, ..) = handshake::connect_to_any(&common, address).await?;
     exchange(&mut stream, request).await
@@ -243,6 +247,7 @@ pub(crate) async fn exchange(stream: &mut Stream, request: &[u8]) -> Result<Vec<
 
 /// Writes a request or a response, after its length and its checksum.
 async fn write_message(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
+    // A length that does not fit becomes `u32::MAX`, which exceeds the receiver's limit.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes();
     let message = [&length, &crc32fast::hash(bytes).to_le_bytes(), bytes].concat();
     Ok(stream.writer.send(&message).await?)
@@ -251,7 +256,7 @@ async fn write_message(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
 /// Reads a request. Returns `None` if the peer opens a tunnel instead.
 async fn read_request(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
     let header = read_header(stream).await?;
-    // A tunnel begins with a reserved length and a zero checksum.
+    // A tunnel begins with a header that has the reserved length `tunnel::OPEN` and the checksum 0.
     if header == (tunnel::OPEN, 0) {
         return Ok(None);
     }

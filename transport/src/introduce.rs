@@ -1,7 +1,7 @@
 //! Introductions: a node sends its address to a peer that must dial it.
 //!
-//! Two nodes share one connection for Raft messages, their *link*. The node with the lower id dials it. That rule alone fails if
-//! only the node with the higher id knows the other's address:
+//! Two nodes share one connection for Raft messages. A node's *link* to a peer holds that connection, and is *down* without one.
+//! The node with the lower id dials. That rule alone fails if only the node with the higher id knows the other's address:
 //!
 //! 1. Node 7 wants to join the group of nodes 1 to 3, and has their addresses.
 //! 2. They would learn its address from the membership change.
@@ -24,7 +24,7 @@
 //! The address is not sent to a peer with minor protocol version 0, which cannot decode it.
 //!
 //! Invariants:
-//! - An introduction never ends an existing link.
+//! - An introduction never ends an existing connection.
 //! - A failed introduction does not count as a failure of the link. It is retried with backoff until the peer has dialled.
 #![cfg_attr(
     not(test),
@@ -66,6 +66,7 @@ pub async fn introduce_forever(link: &Link) {
     }
 }
 
+/// Sends one introduction to the peer at `address`, with a timeout. A failure makes the link move to the peer's next address.
 async fn introduce_once(link: &Link, address: &PeerAddress) {
     let node = link.node;
     let introducing = introduce(&link.common, node, address);
@@ -74,7 +75,7 @@ async fn introduce_once(link: &Link, address: &PeerAddress) {
         Ok(()) => tracing::debug!(%node, %address, "introduced itself"),
         Err(error) => {
             tracing::debug!(%node, %address, %error, "could not introduce itself");
-            link.on_not_introduced(address); // the next attempt uses the peer's next address
+            link.on_not_introduced(address);
         }
     }
 }
@@ -88,12 +89,13 @@ async fn wait_for_connection(link: &Link, pause: impl Future<Output = ()>) -> bo
     }
 }
 
-/// Sends this node's address, and waits until the peer closes the connection. The peer closes it even if it refuses the address.
+/// Dials the peer at `address`, sends this node's own address, and waits until the peer closes the connection. The peer also closes
+/// it after a refusal, so `Ok` does not prove that the peer has accepted the introduction.
 async fn introduce(common: &Common, peer: NodeId, address: &PeerAddress) -> Result<(), Error> {
     let mut stream = handshake::connect_to_introduce(common, peer, address).await?;
     stream.writer.send(&encode(&common.own)).await?;
     match stream.reader.read(&mut [0]).await? {
-        0 => Ok(()),
+        0 => Ok(()), // the end of the stream
         _ => Err(Error::Malformed("an answer to an introduction")),
     }
 }
@@ -111,7 +113,8 @@ pub fn encode(address: &PeerAddress) -> Bytes {
     out.freeze()
 }
 
-/// Reads an address in the format of [`encode`]. The host may be empty, and the port may be 0.
+/// Reads an address in the format of [`encode`]. The caller must interpret an empty host (the sender's IP address) and port 0 (no
+/// address).
 pub async fn read(reader: &mut (impl AsyncRead + Unpin)) -> Result<PeerAddress, Error> {
     let mut header = [0; HEADER_BYTES];
     reader.read_exact(&mut header).await?;

@@ -12,14 +12,17 @@
 //! connection therefore cannot close the queue of its successor, and the observer sees the events of both in order.
 //!
 //! Of two nodes, the one with the lower id dials. The other one can only send an **introduction**, which gives its address and
-//! asks to be dialled. A link's **dial task** does whichever applies. The link knows two kinds of addresses: an **introduced** one
-//! from the peer's introduction, and the **named** ones that the memberships of this node's groups list for the peer.
+//! asks to be dialled. A link's **dial task** dials if this node has the lower id, and sends introductions otherwise.
+//!
+//! The link stores two kinds of address: an **introduced** one from the peer's introduction, and the **named** ones that the
+//! memberships of this node's groups list for the peer. The node's **address book** is separate from its links. It has the last known
+//! address of each node that is registered in the cluster, and a dial tries that address before the link's.
 //!
 //! Two parties write to the socket. The **connection's task** can send every frame. A **sending thread**, which is any thread that
 //! queues messages, may write a small frame itself. Under a light load, messages that are not urgent may be **deferred** for a few
 //! milliseconds, so that they share a frame ([`crate::deferral`]).
 //!
-//! A link exists while an address is known or a connection is up. [`crate::links`] creates and removes links.
+//! A link exists while it stores an address, its dial task runs, or a connection is up. [`crate::links`] creates and removes links.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -119,7 +122,7 @@ pub struct Link {
 #[derive(Default)]
 struct State {
     addresses: Addresses,
-    /// The number of the newest connection. It rises with each connection.
+    /// The number of the newest connection. It rises with each connection, and at shutdown.
     generation: u64,
     /// The current connection, if one is up.
     connection: Option<Connection>,
@@ -141,7 +144,7 @@ struct Connection {
     deferral: Deferral,
     /// The metric for the size of `queue`.
     queue_gauge: Gauge,
-    /// The write half of the socket, for sending threads. The connection's task owns it.
+    /// The write half of the socket, for sending threads. The connection's task owns it, and sets this field when it starts.
     frame_writer: Weak<AsyncMutex<FrameWriter>>,
     /// Wakes the connection's task when it has a frame to send, or a timer to set.
     wake_task: Arc<Notify>,
@@ -159,8 +162,8 @@ impl Connection {
             .take(&mut self.queue, items, config.frame_bytes);
     }
 
-    /// Locks the frame writer if the sending thread should write the next frame itself: a small frame is due, and the writer
-    /// is idle.
+    /// Locks the frame writer if the sending thread should write the next frame itself: a small frame is due, no other
+    /// thread holds the writer, and all earlier frames are written.
     fn try_lock_writer(&self) -> Option<OwnedMutexGuard<FrameWriter>> {
         if !self.deferral.is_due() || self.queue.bytes() > MAX_DIRECT_BYTES {
             return None;
@@ -179,7 +182,7 @@ impl State {
     }
 }
 
-/// Whether the caller must start the dial task, which seeks the peer. Each change to a link's addresses returns this value.
+/// Whether the caller must start the dial task, which seeks the peer. The methods that give a link an address return this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "without the task nobody dials"]
 pub enum Seek {
@@ -197,7 +200,7 @@ pub enum Next {
     Wait(Arc<Notify>),
 }
 
-/// The result of `Link::take_items`.
+/// The result of `Link::take_items`. It is like `Next`, except that the messages are in the caller's buffer.
 pub(crate) enum TakenItems {
     /// The caller's buffer now holds the messages for one frame.
     Messages,
@@ -220,7 +223,7 @@ impl Link {
         }
     }
 
-    /// Replaces the peer's named addresses with `addresses`.
+    /// Sets the peer's named addresses: those that the memberships of this node's groups list. They replace the earlier named ones.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
         self.update_addresses(|state| state.addresses.name(addresses))
     }
@@ -230,8 +233,8 @@ impl Link {
         self.state.lock().addresses.name(Vec::new());
     }
 
-    /// Records the address from an introduction. It is ignored while the peer is connected: a connected peer has no reason to
-    /// introduce itself, so the sender may be an impostor.
+    /// Records the address from an introduction that the peer has sent. It is ignored while the peer is connected: a connected peer
+    /// has no reason to introduce itself, so the sender may be an impostor.
     pub fn introduce(&self, address: PeerAddress) -> Seek {
         self.update_addresses(|state| {
             if state.connection.is_none() {
@@ -240,6 +243,7 @@ impl Link {
         })
     }
 
+    /// Applies `change`. If that calls for a dial task, the task counts as running at once, so that only one caller starts it.
     fn update_addresses(&self, change: impl FnOnce(&mut State)) -> Seek {
         let mut state = self.state.lock();
         change(&mut state);
@@ -264,7 +268,7 @@ impl Link {
         self.state.lock().addresses.is_named()
     }
 
-    /// Whether no address of the peer is known, so that the link exists only because the peer has dialled.
+    /// Whether the link has neither a named nor an introduced address. Such a link usually exists because the peer has dialled.
     pub fn lacks_address(&self) -> bool {
         self.state.lock().addresses.next().is_none()
     }
@@ -282,8 +286,8 @@ impl Link {
         address
     }
 
-    /// Returns the addresses to try for an additional connection to the peer, such as one for a snapshot. The current connection's
-    /// address is first.
+    /// Returns the addresses to try for an additional connection to the peer, such as one for a snapshot. The order is: the current
+    /// connection's address, the one from the address book, and those that the link stores.
     pub fn addresses(&self) -> Vec<PeerAddress> {
         let state = self.state.lock();
         let current = state.connection.iter().map(|up| &up.address);
@@ -317,8 +321,8 @@ impl Link {
         pings_frequently.then(|| self.received_frames.load(Ordering::Relaxed))
     }
 
-    /// Registers a new connection, closes any older one, and returns the new generation. `reached` holds the peer's address and how
-    /// this node learned it. `peer` holds the peer's data from the handshake.
+    /// Registers a connection whose handshake is complete, closes any older one, and returns the new generation. `reached` holds the
+    /// peer's address and how this node learned it. `peer` holds the peer's data from the handshake.
     pub fn connect(&self, reached: Reached, peer: Peer) -> u64 {
         let mut state = self.state.lock();
         let address = match reached {
@@ -327,6 +331,7 @@ impl Link {
                 address
             }
             Reached::Told(address) => address,
+            // The source address has an ephemeral port, so a stored address describes the peer better.
             Reached::Unknown(source) => state.addresses.next().cloned().unwrap_or(source),
         };
         if let Some(older) = state.connection.take() {
@@ -371,8 +376,8 @@ impl Link {
         };
         self.update_gauges(&state);
         self.report_failure(&mut state, &ended.address, ConnectionState::Broken, error);
-        // `report_failure` reports the peer as down only for some errors. A broken connection is reported for all of them, because
-        // it may be the only sign of the outage.
+        // `report_failure` calls `notify_down` only for some errors. The end of a connection needs that call after any error, because
+        // idle groups have no other way to notice that their leader is gone.
         self.notify_down(&mut state);
         drop(state);
         self.changed.notify_waiters();
@@ -390,7 +395,8 @@ impl Link {
         self.report_failure(&mut state, address, ConnectionState::Failed, error);
     }
 
-    /// Counts and logs a failed dial or a broken connection, and reports it to the observer as `change`.
+    /// Counts and logs a failed dial or a broken connection, and reports it to the observer as `change`. Also reports the peer as down
+    /// if no connection is up and the error shows that the peer is unreachable.
     fn report_failure(
         &self,
         state: &mut State,
@@ -463,24 +469,26 @@ impl Link {
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
         let config = &self.common.config;
+        let allows_direct_write = may_defer.is_some();
         let mut direct_write = None;
         let mut dropped = envelopes.len() as u64; // decremented for each message that is queued
         let mut to_resend = Vec::new();
         let mut state = self.state.lock();
         let is_up = state.connection.is_some();
+        // The closure runs for each message, and updates the traffic counters of the message's group.
         self.traffic
             .count(self.node, envelopes.as_slice(), |counted, bytes| {
                 counted.sent_bytes += if is_up { bytes } else { 0 };
                 counted.unsent += u64::from(!is_up);
             });
         if let Some(up) = &mut state.connection {
-            let had_timer = up.deferral.deadline().is_some();
+            let had_deadline = up.deferral.deadline().is_some();
             while let Some(envelope) = envelopes.next() {
                 // Load the following messages into the CPU cache.
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
                 let peer_can_decode = codec::is_known(&envelope.message, up.peer.minor);
-                let report_if_dropped = Unsent::of(&envelope);
-                let push = || {
+                let resend_if_dropped = Unsent::of(&envelope); // `None` if no resend is needed
+                let enqueue = || {
                     if may_defer.is_some_and(|may_defer| may_defer(&envelope)) {
                         up.deferral.push_deferred(
                             envelope.into(),
@@ -493,31 +501,31 @@ impl Link {
                             .push_urgent(envelope.into(), &mut up.queue, config)
                     }
                 };
-                if peer_can_decode && push().is_ok() {
+                if peer_can_decode && enqueue().is_ok() {
                     dropped -= 1;
                 } else {
-                    to_resend.extend(report_if_dropped);
+                    to_resend.extend(resend_if_dropped);
                 }
             }
             // For a direct write, the messages are taken under the link's lock. They are written below, after its release.
-            if may_defer.is_some()
-                && let Some(mut frame_writer) = up.try_lock_writer()
-            {
+            if allows_direct_write && let Some(mut frame_writer) = up.try_lock_writer() {
                 up.take_due(&mut frame_writer.items, config);
                 direct_write = Some((frame_writer, Arc::clone(&up.wake_task)));
             }
             // The connection's task must send the messages that are still due, or set a timer for newly deferred ones.
-            if up.deferral.is_due() || (!had_timer && up.deferral.deadline().is_some()) {
+            let needs_timer = !had_deadline && up.deferral.deadline().is_some();
+            if up.deferral.is_due() || needs_timer {
                 up.wake_task.notify_one();
             }
             up.update_queue_gauge();
         } else {
+            // All messages are dropped. `on_unsent` counts only the heartbeats among them.
             self.traffic.on_unsent(envelopes.as_slice());
             to_resend.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
         }
         drop(state);
         if let Some((mut frame_writer, wake_task)) = direct_write {
-            frame_writer.put(|item| self.on_oversized(item)); // encodes the frame
+            frame_writer.put(|item| self.on_oversized(item));
             if !frame_writer.flush_now() {
                 wake_task.notify_one();
             }
@@ -633,11 +641,14 @@ impl Link {
 
 /// The address of a newly connected peer, and how this node learned it.
 pub enum Reached {
-    /// This node dialled the address, and the peer responded.
+    /// This node dialled one of the link's stored addresses, and the peer responded. The link tries that address first next time.
     Dialled(PeerAddress),
-    /// The peer announced the address, or this node's address book lists it.
+    /// The address has a source outside the link, so the link's stored addresses do not change. There are two cases:
+    ///
+    /// - The peer dialled, and announced the address in its handshake.
+    /// - This node dialled, and its address book supplied the address.
     Told(PeerAddress),
-    /// The peer's version does not announce the address that it listens on. The value is the source address of its connection.
+    /// The peer dialled, and its version does not announce where it listens. The value is the source address of its connection.
     Unknown(PeerAddress),
 }
 

@@ -3,10 +3,18 @@
 //! Of two nodes, only the one with the lower id dials. Each link has one *dial task*. If the peer has the higher id, the task dials
 //! the peer. Otherwise it sends an *introduction* with this node's address, and the peer dials back ([`mod@crate::introduce`]).
 //!
-//! The task runs while the link has an address to try. A link has two kinds of address:
+//! A peer's address has three possible sources:
 //!
-//! - A *named* address comes from the membership of one of this node's groups. [`Links::name`] sets these addresses.
-//! - An *introduced* address comes from the peer's introduction, and is dropped after one failure.
+//! | Source | Stored in | Set by |
+//! |---|---|---|
+//! | The membership of one of this node's groups lists it: a *named* address. | The link | [`Links::name`] |
+//! | The peer's introduction: an *introduced* address, which is dropped after one failure. | The link | `Links::introduce` |
+//! | The cluster's registry of nodes, or the last handshake with a registered node. | The node's *address book* | Other modules |
+//!
+//! The dial task runs only while the link itself stores an address. The address book starts no task, but each dial tries the book's
+//! addresses before the link's.
+//!
+//! A peer may also dial this node while its link stores no address. `Config::unnamed_peers` limits the number of such links.
 //!
 //! A peer that has left all groups is not dialled again. An existing connection stays until it ends, because the peer may still
 //! have to learn that it was removed.
@@ -39,7 +47,7 @@ pub struct Links {
     pub(crate) traffic: Arc<Traffic>,
     pub(crate) heartbeats_per_frame: Histogram,
     /// The links by peer id. The lock is held while a link gets an address or a connection, so that the link is not removed meanwhile.
-    known: Mutex<BTreeMap<NodeId, Arc<Link>>>,
+    by_peer: Mutex<BTreeMap<NodeId, Arc<Link>>>,
     runtime: Handle,
     /// Set by [`Self::start`], once the *observer* (the engine's callback for messages and connection events) is in place. Dial
     /// tasks wait for it, to prevent this sequence:
@@ -59,7 +67,7 @@ impl Links {
             common,
             traffic: Arc::default(),
             heartbeats_per_frame: Histogram::new(exponential_buckets(1.0, 4.0, 7)), // 1, 4, 16, …, 4096
-            known: Mutex::default(),
+            by_peer: Mutex::default(),
             runtime,
             started: SetOnce::new(),
             tasks: Mutex::new(Some(JoinSet::new())),
@@ -81,7 +89,7 @@ impl Links {
 
     /// Returns the link to a peer, if there is one.
     pub fn get(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.known.lock().get(&node).cloned()
+        self.by_peer.lock().get(&node).cloned()
     }
 
     /// Queues messages for their peers. Returns the dropped messages that a leader must send again, such as appends.
@@ -95,7 +103,8 @@ impl Links {
         mut envelopes: Vec<Envelope>,
         may_defer: Option<&dyn Fn(&Envelope) -> bool>,
     ) -> Vec<Unsent> {
-        // The sort groups the messages by peer. Each iteration removes one peer's messages from the end.
+        // The stable sort puts each peer's messages together, in their order, and the lowest peer id last. Each iteration removes one
+        // peer's messages from the end, so that no other message has to move.
         envelopes.sort_by_key(|envelope| Reverse(envelope.to));
         let mut unsent = Vec::new();
         while let Some(node) = envelopes.last().map(|envelope| envelope.to) {
@@ -109,28 +118,29 @@ impl Links {
         unsent
     }
 
-    /// Replaces the named addresses of the peer `node` with `addresses`, and starts its dial task if necessary.
+    /// Sets the addresses that the memberships of this node's groups list for the peer `node`, and starts its dial task if necessary.
+    /// They replace the peer's earlier named addresses. A call for this node's own id is ignored.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
-            self.update_addresses(self.known.lock(), node, |link| link.name(addresses));
+            self.update_addresses(self.by_peer.lock(), node, |link| link.name(addresses));
         }
     }
 
     /// Removes the named addresses of a peer that has left all groups of this node.
     pub fn forget(&self, node: NodeId) {
-        if let Some(link) = self.known.lock().get(&node) {
+        if let Some(link) = self.by_peer.lock().get(&node) {
             link.forget();
         }
         self.remove_if_idle(node);
     }
 
-    /// Records the address from a peer's introduction.
+    /// Records the address from an introduction that the peer `node` has sent, and starts its dial task if necessary.
     ///
     /// # Errors
-    /// Too many peers are known only from introductions.
+    /// The peer has no link yet, and the number of links with only an introduced address has reached `Config::introduced_peers`.
     pub fn introduce(self: &Arc<Self>, node: NodeId, address: PeerAddress) -> Result<(), Error> {
         tracing::debug!(%node, %address, "introduced");
-        let links = self.known.lock();
+        let links = self.by_peer.lock();
         let is_new = !links.contains_key(&node);
         let introduced = links.values().filter(|link| link.is_only_introduced());
         if is_new && introduced.count() >= self.common.config.introduced_peers {
@@ -141,7 +151,7 @@ impl Links {
     }
 
     /// Calls `update` on the link of `node`, which is created if necessary. Starts the link's dial task if `update` returns
-    /// `Seek::Begin`.
+    /// `Seek::Begin`. The caller passes the lock, so that a limit that it has checked still holds when the link is created.
     fn update_addresses(
         self: &Arc<Self>,
         mut links: MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>>,
@@ -185,7 +195,7 @@ impl Links {
 
     /// Returns the address at which each connected peer serves clients, if the peer has announced one.
     pub fn client_addresses(&self) -> BTreeMap<NodeId, PeerAddress> {
-        let links = self.known.lock();
+        let links = self.by_peer.lock();
         let advertised = links
             .iter()
             .map(|(&node, link)| (node, link.client_address()));
@@ -197,16 +207,17 @@ impl Links {
     /// Returns the number of frames received from each connected peer. A rising number shows that the peer is alive. Peers of older
     /// versions are omitted, because they ping too rarely for that check.
     pub(crate) fn liveness_counters(&self) -> BTreeMap<NodeId, u64> {
-        let links = self.known.lock();
+        let links = self.by_peer.lock();
         let liveness_counters = links
             .iter()
             .filter_map(|(&node, link)| Some((node, link.liveness_counter()?)));
         liveness_counters.collect()
     }
 
-    /// Returns the peers that are members of this node's groups, each with the address to try first.
+    /// Returns the peers that have a named address, that is, the members of this node's groups. Each comes with its best address,
+    /// which may have another source: the current connection, the address book or an introduction.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
-        let links = self.known.lock();
+        let links = self.by_peer.lock();
         let named = links.iter().filter(|(_, link)| link.is_named());
         named
             .filter_map(|(&node, link)| Some((node, link.addresses().into_iter().next()?)))
@@ -216,7 +227,8 @@ impl Links {
     /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned it.
     ///
     /// # Errors
-    /// The peer has no link yet, and the number of links without an address has reached `Config::unnamed_peers`.
+    /// The peer has no link yet, and the number of links without an address has reached `Config::unnamed_peers`. Despite its name,
+    /// that limit does not count a link with an introduced address. `Config::introduced_peers` limits those.
     pub async fn serve(
         &self,
         node: NodeId,
@@ -225,11 +237,11 @@ impl Links {
     ) -> Result<(), Error> {
         let (stream, peer) = connection;
         let (link, generation) = {
-            let mut links = self.known.lock();
+            let mut links = self.by_peer.lock();
             let without_address = links.values().filter(|link| link.lacks_address());
-            if !links.contains_key(&node)
-                && without_address.count() >= self.common.config.unnamed_peers
-            {
+            let max_without_address = self.common.config.unnamed_peers;
+            if !links.contains_key(&node) && without_address.count() >= max_without_address {
+                // The text refers to peers that are in no membership of this node's groups.
                 return Err(Error::Refused(
                     "too many peers are connected that no group names",
                 ));
@@ -247,7 +259,7 @@ impl Links {
     /// Removes a link and its metrics if it has no address, no connection and no dial task. An attacker could otherwise fill the
     /// memory by inventing node ids.
     fn remove_if_idle(&self, node: NodeId) {
-        let mut links = self.known.lock();
+        let mut links = self.by_peer.lock();
         if links.get(&node).is_some_and(|link| link.is_idle()) {
             links.remove(&node);
             self.common.metrics.forget(node);
@@ -258,7 +270,7 @@ impl Links {
     pub fn shut_down(&self) {
         let tasks = self.tasks.lock().take();
         drop(tasks); // aborts them
-        for link in self.known.lock().values() {
+        for link in self.by_peer.lock().values() {
             link.close();
         }
     }
@@ -272,20 +284,18 @@ async fn dial_forever(link: &Link) {
         match handshake::connect_for_messages(common, link.node, &address).await {
             Ok((stream, peer)) => {
                 backoff.reset();
-                // The dial may have succeeded at another address than `address`. If the peer is registered in the cluster, a dial
-                // first tries the addresses in the address book, which then remembers the one that responded.
-                let other_address = common
-                    .admission
-                    .book
-                    .best(link.node)
-                    .filter(|best| *best != address);
-                // Both variants set the connection's address. Only `Dialled` also records that the link's own address works.
+                // For a registered peer, the dial has tried the address book first, and the book has stored the address that responded.
+                // If that is not `address`, the link must not record that `address` works. Only `Dialled` records a success,
+                // so the book's address is passed as `Told`, although this node has dialled.
+                let book_address = common.admission.book.best(link.node);
+                let other_address = book_address.filter(|in_book| *in_book != address);
                 let reached = other_address.map_or(Reached::Dialled(address), Reached::Told);
                 let generation = link.connect(reached, peer.clone());
                 connection::run(link, generation, (stream, peer)).await;
             }
             Err(error) => link.on_unreachable(&address, &error),
         }
+        // The loop's condition is checked before the pause too, so that a link without an address is removed at once.
         if link.next_address().is_none() {
             return;
         }

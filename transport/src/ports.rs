@@ -3,11 +3,18 @@
 //! A node that replaces an etcd member has one listener for each of its peer URLs. The URL's *scheme* says whether the listener
 //! uses TLS (`https`) or not (`http`).
 //!
-//! A group's membership stores addresses without a scheme, so a node does not know the scheme of a peer. It tries TLS first if it
-//! has a TLS listener itself, and plaintext first otherwise. If that fails, it tries the other scheme, and remembers what worked.
+//! A group's membership stores addresses without a scheme, so a node does not know the scheme of a peer. The node's own settings
+//! decide how it dials:
 //!
-//! Plaintext is one of these two attempts only if the node has a plaintext listener itself. Such a node accepts plaintext anyway, so
-//! an attacker gains nothing by making TLS fail. A node without certificates always dials in plaintext.
+//! | This node has | It dials |
+//! |---|---|
+//! | No certificates | In plaintext |
+//! | Certificates, and no plaintext listener | With TLS |
+//! | Certificates, and only plaintext listeners | In plaintext, and with TLS if that fails |
+//! | Certificates, and listeners of both schemes | With TLS, and in plaintext if that fails (`may_dial_plain` has one exception) |
+//!
+//! The node remembers a second attempt that has worked, and tries that scheme first next time. The fallback to plaintext gives nothing
+//! to an attacker who makes TLS fail, because a node with a plaintext listener accepts plaintext anyway.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,8 +27,8 @@ use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::socket::{is_local, unix_path};
 
-/// The maximum number of peers whose scheme is remembered.
-const MAX_PEERS: usize = 256;
+/// The maximum number of peers whose scheme is remembered. At this limit all are forgotten, which costs each one a failed attempt.
+const MAX_REMEMBERED_PEERS: usize = 256;
 
 /// The listeners for a node's peer URLs. The default has none, and the node then uses the address in its [`Config`](crate::Config).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,8 +56,9 @@ impl PeerPorts {
     /// One further rule applies to a node that also has a TLS listener. If all its plaintext listeners are local (on loopback or a
     /// Unix socket), it dials only local peers without TLS.
     fn may_dial_plain(&self, peer: &PeerAddress) -> bool {
-        let mut plain = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
-        plain.any(|(own, _)| !self.has_tls() || !is_local(&own.host) || is_local(&peer.host))
+        let mut plain_listeners = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
+        let any_listener_suffices = !self.has_tls() || is_local(&peer.host);
+        plain_listeners.any(|(own, _)| any_listener_suffices || !is_local(&own.host))
     }
 
     /// Extends a peer's addresses with their aliases.
@@ -78,7 +86,8 @@ pub(crate) struct Dialler {
 }
 
 impl Dialler {
-    /// Calls `connect` with the scheme that is most likely to work. Retries with the other scheme if plaintext is permitted.
+    /// Calls `connect` with the scheme that is most likely to work. Retries with the other scheme if both are permitted. The
+    /// argument of `connect` selects the scheme: `Credentials::None` stands for plaintext.
     pub async fn dial<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (peer, address): (Option<NodeId>, &PeerAddress),
@@ -98,8 +107,8 @@ impl Dialler {
         {
             return connect(credentials.clone()).await;
         }
-        let credentials_for = |has_tls| {
-            if has_tls {
+        let credentials_for = |uses_tls| {
+            if uses_tls {
                 credentials.clone()
             } else {
                 Credentials::None
@@ -112,13 +121,14 @@ impl Dialler {
             .copied()
             .unwrap_or(self.ports.has_tls());
         match connect(credentials_for(tls_first)).await {
-            // A listener of the other scheme accepts the connection and then closes it, so retry after such an I/O error.
+            // A listener of the other scheme accepts the connection and then closes it, which is an I/O error. A refused connection
+            // means that nothing listens there, so the other scheme would fail too.
             Err(Error::Io(error)) if error.kind() != ErrorKind::ConnectionRefused => {}
             result => return result,
         }
         let connected = connect(credentials_for(!tls_first)).await?;
         let mut remembered = self.tls_first_by_peer.lock();
-        if remembered.len() >= MAX_PEERS {
+        if remembered.len() >= MAX_REMEMBERED_PEERS {
             remembered.clear();
         }
         remembered.insert(peer, !tls_first);
