@@ -62,10 +62,10 @@ use crate::types::{Index, NodeId, Term};
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
-    /// The barrier's term and index, once a response has arrived.
+    /// The barrier's term and index, once a response has arrived. The log's entry at that index may have a lower term.
     pub entry: Option<(Term, Index)>,
-    /// The sender's term and the index of the newest snapshot that this replica has declined, because it ends before the barrier.
-    /// The next request in that term asks for a later snapshot.
+    /// The newest snapshot that this replica has declined because it ends before the barrier: the term of the leader that sent it, and
+    /// the snapshot's index. The next snapshot request in that term asks for a later one.
     pub declined: Option<(Term, Index)>,
 }
 
@@ -263,9 +263,11 @@ impl Group {
             && self
                 .logged_configurations()
                 .all(|it| it.1.is_in_every_quorum(self.node));
-        let Some(term) = self.log.term(self.log.commit()).filter(|_| may_issue) else {
+        let commit_term = self.log.term(self.log.commit());
+        let Some(term) = commit_term.filter(|_| may_issue) else {
             return false;
         };
+        // The barrier's index is that of the last applied configuration change. Its term travels as the term of the message.
         let index = Some(self.membership.index);
         self.send_in_term(to, term, Rpc::BarrierResponse { nonce, index });
         true
@@ -290,13 +292,15 @@ impl Group {
         if self.has_blank_voters {
             return true;
         }
-        let added = configuration.voters.difference(&self.configuration.voters);
-        let is_only_added_witness = configuration.witnesses.contains(&voter) && added.eq([&voter]);
+        let added_voters = configuration.voters.difference(&self.configuration.voters);
+        let is_only_added_voter = added_voters.eq([&voter]);
+        let is_witness = configuration.witnesses.contains(&voter);
         let progress = leader.peers.get(&voter);
         let join_round = leader.join_rounds.get(&voter);
+        let has_reported_barrier = join_round.is_some_and(|round| !round.lacks_barrier);
         voter == self.node
             || progress.is_some_and(Progress::holds_own_addition)
-            || (is_only_added_witness && join_round.is_some_and(|round| !round.lacks_barrier))
+            || (is_witness && is_only_added_voter && has_reported_barrier)
     }
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
@@ -304,15 +308,16 @@ impl Group {
     /// A change is always allowed if `next` has the same voters as the present configuration, in both `halves` of a joint one. Any
     /// other change must meet three conditions, in which a *ready* voter is one that needs no further barrier:
     ///
-    /// 1. The present configuration has a quorum of ready voters. While the change is pending, it may keep a single voter from
-    ///    issuing barriers on its own.
+    /// 1. The present configuration has a quorum of ready voters. A voter that is part of every quorum is not enough here, because the
+    ///    pending change may keep it from issuing barriers on its own (`issue_barrier_without_quorum`).
     /// 2. `next` has a ready voter with data, which means one that is not a witness. A leader would otherwise send the witnesses no
     ///    entries, and could confirm no read.
     /// 3. `next` has a quorum of ready voters, or one ready voter with data is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
-        let has_ready_quorum = |voters: &Configuration| {
-            voters.has_quorum_of(|id| self.is_known_ready_to_vote(id, voters))
+        let has_ready_quorum = |configuration: &Configuration| {
+            configuration.has_quorum_of(|id| self.is_known_ready_to_vote(id, configuration))
         };
+        // `may_lead` is true for each voter that is not a witness.
         let mut ready_data_voters = next.all();
         ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
         // Conditions 2 and 3: `any` is false if no voter with data is ready.

@@ -10,7 +10,7 @@
 //! | A replica with rivals | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
-//! | Stops serving | It has no leader, and a quorum needs the rivals, the other history takes precedence, or elections keep failing. |
+//! | Stops serving | It has no leader. In addition, it needs a rival for a quorum, must not lead (next row), or has waited too long. |
 //! | Does not lead | The other history takes precedence (`Group::yields_to_other_history`). |
 //! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 //!
@@ -64,12 +64,14 @@ struct Rival {
 
 impl Conflict {
     /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
+    ///
+    /// A membership at index zero does not count. It stands for an unknown one, or no committed change has confirmed it yet.
     fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
-            let agrees = |id| Some(self.rivals.get(&id)?.membership == **reported);
+            let reports_same = |id| Some(self.rivals.get(&id)?.membership == **reported);
             reported.index > Index::ZERO
-                && joint_vote(reported.configuration().halves(), agrees) == VoteResult::Won
+                && joint_vote(reported.configuration().halves(), reports_same) == VoteResult::Won
         })
     }
 }
@@ -80,9 +82,9 @@ impl Group {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
-        let may_vote = |id| Some(!conflict.rivals.contains_key(&id));
+        let votes_unless_rival = |id| Some(!conflict.rivals.contains_key(&id));
         let lacks_quorum_without_rivals =
-            joint_vote(self.configuration.halves(), may_vote) != VoteResult::Won;
+            joint_vote(self.configuration.halves(), votes_unless_rival) != VoteResult::Won;
         let is_leaderless_too_long =
             self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
         self.leader.is_none()
@@ -137,32 +139,33 @@ impl Group {
         })
     }
 
-    /// Whether the other history takes precedence. That is so in three cases:
+    /// Whether the other history takes precedence, so that this replica must not lead. Without this rule:
+    ///
+    /// 1. Node A creates a group alone. B and C join, and the group records the incarnations of all three.
+    /// 2. A is wiped and bootstrapped again, or restored from a copy of its disk that was made before the joins.
+    /// 3. A's membership lists only A again, so A leads alone. Both histories have a quorum, and accept writes.
+    ///
+    /// The other history takes precedence in three cases:
     ///
     /// - A quorum of the other history lists this node as a member.
-    /// - The other history has added members since this node's disk was wiped or copied.
-    /// - This replica was bootstrapped on an empty disk, and the other history has recorded an earlier disk of this node.
-    ///
-    /// The replica must then not lead. Otherwise:
-    ///
-    /// 1. One node creates a group, and two more join.
-    /// 2. The first node is wiped or rolled back, and leads the group alone again.
-    /// 3. Both histories have a quorum, and accept writes.
+    /// - A rival has joined the group at a later stage than this replica knows, as B has from A's point of view in step 3.
+    /// - This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
     pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
         let own = &*self.membership;
-        // The founders are the group's initial members. The call compares the founders of `own` with the present members of `own`,
-        // and returns false if the founders are unknown.
-        let may_have_initial_members = !own.founders_differ_from(own);
-        // The rival's history has recorded this node, while this history has never recorded the rival or changed its members.
-        let rival_has_added_members = |node: &NodeId, reported: &Membership| {
-            reported.incarnations.contains_key(&self.node)
-                && !own.incarnations.contains_key(node)
-                && may_have_initial_members
+        // A membership keeps a checksum of the group's initial members (its founders). A comparison with the same membership's present
+        // members shows whether they have changed. They count as unchanged if the checksum is missing.
+        let has_changed_members = own.founders_differ_from(own);
+        // The second case. The rival knows this node as a member, so both were in one group. This replica still has the initial
+        // members and no record of the rival, so its state is taken to date from before the rival's join.
+        let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
+            let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
+            let this_node_knows_rival = own.incarnations.contains_key(rival_node);
+            rival_knows_this_node && !this_node_knows_rival && !has_changed_members
         };
-        let rival_predates_wipe = |reported: &Membership| {
+        let rival_knows_earlier_disk = |reported: &Membership| {
             self.is_new_initial_member
                 && reported.has_other_incarnation(self.node, self.incarnation)
         };
@@ -171,8 +174,8 @@ impl Group {
             .is_some_and(|reported| reported.members.contains_key(&self.node));
         rival_quorum_lists_this_node
             || conflict.rivals.iter().any(|(node, rival)| {
-                rival_has_added_members(node, &rival.membership)
-                    || rival_predates_wipe(&rival.membership)
+                rival_joined_later(node, &rival.membership)
+                    || rival_knows_earlier_disk(&rival.membership)
             })
     }
 
@@ -188,11 +191,12 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// A comparison of two summaries normally ignores uncommitted entries, except those of a leader. In a leaderless conflict, it
-    /// treats the replica that would win an election between the two as a leader. Otherwise:
+    /// `Group::on_history_summary` uses the result when it compares the two summaries. That comparison (`HistorySummary::contradicts`)
+    /// accepts uncommitted entries as proof of a conflict only from a leader's log. In a leaderless conflict, it also accepts them from
+    /// the log with the later last term, because that log could win an election (`HistorySummary::as_leader_if_electable_by`). Otherwise:
     ///
-    /// 1. A leader discovers that it lacks a replica's committed entries, and steps down.
-    /// 2. Its log now looks like that of any deposed leader, so both replicas drop the conflict.
+    /// 1. A leader's uncommitted entries contradict a replica's committed ones. The two become rivals, and the leader steps down.
+    /// 2. Those uncommitted entries no longer count as proof, so both replicas drop the conflict.
     /// 3. The former leader is elected again.
     pub(in crate::raft) fn is_leaderless_conflict(
         &self,
@@ -209,9 +213,14 @@ impl Group {
     ///
     /// - It does not lead.
     /// - Its log would win this replica's vote, because this replica's log ends before term T.
-    /// - It may still have the contradicting entry: its log ends in term T, or ends later but has a lower commit index than this one.
+    /// - It may still have the contradicting entry. That is assumed if its log ends in term T, or if its log ends in a later term and
+    ///   its commit index is lower than this replica's.
     ///
-    /// A log that ends after term T does not by itself show that the contradicting entry is gone. If it were taken as proof:
+    /// The commit index matters because the contradicting entry lies at an index that this replica has committed. A rival that has
+    /// committed less may still have the entry in its uncommitted tail, which the comparison of summaries can miss. Once the rival has
+    /// committed as much, that index is committed in both logs, and the comparison is trusted.
+    ///
+    /// A last term after T is not enough, because later entries can follow the contradicting one. If it were taken as enough:
     ///
     /// 1. Two rivals lead in turn.
     /// 2. Each appends an entry of a later term to the other's log.
@@ -228,8 +237,8 @@ impl Group {
         let has_committed_less = their_commit_index < self.log.commit();
         let may_still_have_entry = theirs.last_term() == append_term
             || (theirs.last_term() > append_term && has_committed_less);
-        let would_win = !theirs.leads && self.log.last_term() < append_term;
-        append_term == sender.term || (may_still_have_entry && would_win)
+        let would_win_vote = self.log.last_term() < append_term;
+        append_term == sender.term || (!theirs.leads && would_win_vote && may_still_have_entry)
     }
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
@@ -342,6 +351,7 @@ impl Group {
         let (resume_after, _) = conflict.searched_up_to;
         let (next, last) = (resume_after.next(), self.log.last());
         conflict.may_have_client_data = self.log.first() > Index(1); // The log has been compacted.
+        // A replica with a leader keeps serving and is not deleted, so the search pauses meanwhile.
         if conflict.may_have_client_data || next > last || self.leader.is_some() {
             return;
         }

@@ -57,7 +57,8 @@ fn unpack_format(packed: u32) -> u32 {
 pub struct Formats {
     /// The group's format and its founding format, packed. A group's format of zero means [`FIRST_FORMAT`].
     pub(in crate::raft) group_format: u32,
-    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted.
+    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted. An earlier release stores an
+    /// announcement without unpacking it, so a value may be packed.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
     /// Checksums of the group's initial members. This field is unrelated to formats. It belongs in [`Membership`], which contains this
     /// struct, but a new private field there would break the public API.
@@ -72,7 +73,7 @@ impl Formats {
     /// [`Self::in_force`] still returns [`FIRST_FORMAT`], because another initial member may run an older release.
     pub fn founding(format: u32) -> Self {
         Self {
-            group_format: pack(0, format),
+            group_format: pack(0, format), // The group's format is 0, which means `FIRST_FORMAT`.
             ..Self::default()
         }
     }
@@ -110,15 +111,16 @@ impl Formats {
         let by_member: BTreeMap<NodeId, u32> = data_members.map(|id| (id, format_of(id))).collect();
         let lowest = by_member.values().min().copied().unwrap_or(FIRST_FORMAT);
         let (mut group_format, founded_in) = unpack(self.group_format);
+        // The group's format never decreases. It stays zero, which stands for the first format, until all data members have a newer one.
         if lowest > FIRST_FORMAT {
             group_format = group_format.max(lowest);
         }
-        // The lowest announced founding format is kept. A member that was downgraded to the first format does not know the founding
-        // format, so its announcement is skipped.
+        // The lowest founding format is kept, so a single zero (unknown) makes it unknown for the group. The exception is an
+        // announcement of the first format. It comes from a member that was downgraded to a release without founding formats.
         let announcements = reported.values().map(|&packed| unpack(packed));
         let announcements = announcements.filter(|(format, _)| *format > FIRST_FORMAT);
-        let founded_in =
-            announcements.fold(founded_in, |lowest, (_, announced)| lowest.min(announced));
+        let announced_founding_formats = announcements.map(|(_, founded_in)| founded_in);
+        let founded_in = announced_founding_formats.fold(founded_in, u32::min);
         let is_above_first_format = |&(_, format): &(NodeId, u32)| format > FIRST_FORMAT;
         let known = by_member
             .into_iter()
@@ -171,7 +173,8 @@ impl Group {
         // first. Incarnation 0 means that none will be recorded.
         let is_incarnation_recorded =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A replica that rejoins after losing its disk does not announce until it has its final role:
+        // A replica that rejoins after losing its disk does not announce until it has its final role. The missing announcement then
+        // shows that the rejoin is unfinished, which is needed in this case:
         // 1. The replica of a former voter is added as a learner.
         // 2. The node loses its disk again before the promotion.
         // 3. The group has a learner without an announcement. `Group::rejoin_member` concludes that the node should be a voter.
@@ -183,7 +186,8 @@ impl Group {
     /// Counts a tick, and announces this node's format if that is necessary.
     ///
     /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. If another
-    /// configuration change is applied meanwhile, it repeats the announcement sooner.
+    /// configuration change is applied meanwhile, the leader may have refused the announcement as outdated. Applying a change
+    /// therefore resets `retry_ticks`.
     pub(in crate::raft) fn announce_format(&mut self) {
         if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;

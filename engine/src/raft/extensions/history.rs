@@ -176,7 +176,7 @@ impl Group {
     /// Returns the membership as the log stores it, with a summary attached that holds the lineage.
     ///
     /// A joining witness (a voter without data) also stores its [barrier](super::barrier) in the summary's `commit` field. The
-    /// barrier is the committed entry that a candidate must have to get the witness's vote.
+    /// barrier is the commit index that a candidate must have reached to get the witness's vote.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (term, index) = self.barrier_to_store().unwrap_or_default();
@@ -206,12 +206,13 @@ impl Group {
         let mark = Mark {
             term: self.term(),
             first_index: self.log.last(),
+            // If the previous term is unknown, the leader's own term is used. It is a safe upper bound for all earlier entries.
             previous_term: self.log.term(self.log.last().prev()).unwrap_or(self.term()),
             random: (mix(self.history.nonce, self.term().0) >> 32) as u32,
         };
         // The new lineage has the stored marks that describe this log, followed by the new mark.
         let own_lineage = self.history.lineage.limited_to_log(&self.log);
-        self.history.pending = None;
+        self.history.pending = None; // The checks from before the election are abandoned.
         self.announce_lineage(own_lineage.with_new_mark(mark, self.log.commit()));
     }
 
@@ -336,11 +337,13 @@ impl Group {
     ///
     /// A leader adds its match index for the sender. If the sender's log is shorter, the sender knows that its disk was rolled back.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
-        let peer = self.progress().find(|(id, _)| *id == sender.node);
-        let peer = peer.filter(|_| self.incarnation_of(sender.node) == Some(sender.incarnation));
+        let progress = self.progress().find(|(id, _)| *id == sender.node);
+        // The match index describes one disk, so another incarnation of the node gets zero, which claims no acknowledged entry.
+        let is_known_incarnation = self.incarnation_of(sender.node) == Some(sender.incarnation);
+        let progress = progress.filter(|_| is_known_incarnation);
         let report = self.report(HistorySummary {
             nonce,
-            acknowledged: peer.map_or(Index::ZERO, |(_, peer)| peer.matched),
+            acknowledged: progress.map_or(Index::ZERO, |(_, peer)| peer.matched),
             ..self.history_summary()
         });
         if self
@@ -392,11 +395,12 @@ impl Group {
             .removal_notices()
             .map(|notices| &notices.newest().incarnations);
         let own = &self.membership.incarnations;
-        // A replica that joins for the first time has only the membership from the join call, which is no evidence.
-        // The membership of a quarantined replica does count.
-        let has_records = !own.is_empty() && (self.is_quarantined() || !self.is_joining());
+        // No incarnation is used if the replica has recorded none itself, or if it is new. A new replica has only the membership from
+        // the join call, which is no evidence. `is_joining` also holds for a quarantined replica, whose membership does count.
+        let is_new_replica = self.is_joining() && !self.is_quarantined();
+        let uses_incarnations = !own.is_empty() && !is_new_replica;
         let recorded_incarnations = own.iter().chain(from_notices.into_iter().flatten());
-        let recorded_incarnations = recorded_incarnations.filter(|_| has_records);
+        let recorded_incarnations = recorded_incarnations.filter(|_| uses_incarnations);
         Evidence {
             summary,
             quarantined_lineage: self.is_quarantined().then_some(&self.history.lineage),
@@ -462,13 +466,13 @@ impl Group {
                 // If this log lacks an entry that the replica has acknowledged, its disk was rolled back to an earlier copy. The
                 // replica must then leave and rejoin.
                 if self.lacks_acknowledged_entry(sender.term, &theirs) {
-                    self.history.needs_write = true;
+                    self.history.needs_write = true; // The quarantine is stored with the membership.
                     return self.on_rollback(&reported);
                 }
-                // If the peer has dropped the marks that the check needs, the match is unproven. An export must come first.
-                let is_unexported =
-                    matches!(self.history.export, Export::Unneeded | Export::Needed);
-                if is_unexported && !self.is_joining() && theirs.has_dropped_marks_needed_by(&own) {
+                // If the peer has dropped the marks that the check needs, the match is unproven. An export must come first, unless exports
+                // are disabled, one is already written, or the replica is joining and has no state to export.
+                let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
+                if lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(&own) {
                     self.history.export = Export::Needed;
                     return;
                 }
@@ -519,10 +523,12 @@ impl Group {
         self.handle_deferred(deferred);
     }
 
-    /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Its disk may have been wiped.
+    /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Such a peer is no rival.
     ///
-    /// The peer's deferred messages are dropped, except for vote requests whose log is less up to date than this one. Raft refuses
-    /// those, but this replica learns the candidate's term from them. Each of its own campaigns could otherwise be a term behind.
+    /// If the group has recorded another incarnation of the peer's node, its disk was wiped, and it only gets a removal notice.
+    ///
+    /// The deferred messages of any other peer are dropped, except for vote requests whose log is less up to date than this one. Raft
+    /// refuses those, but this replica learns the candidate's term from them. Each of its own campaigns could otherwise be a term behind.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -559,6 +565,7 @@ impl Group {
     /// A delayed or duplicated summary causes no false result. The nonce shows that it was sent since this replica's start, and an
     /// entry that a leader has seen acknowledged is not removed within that leader's term.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
+        // Only a leader's response to a request of this run has a usable `acknowledged` index.
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let mark = leader.lineage.mark_of(term);
         // If the acknowledged entry is of the leader's term, this log must end in that term.
@@ -573,15 +580,17 @@ impl Group {
     /// recorded another incarnation of its node.
     fn on_history_unsupported(&mut self, sender: Sender) {
         let deferred = self.take_deferred(sender);
-        let is_replaced = !self.is_joining()
+        let has_other_incarnation = !self.is_joining()
             && self
                 .membership
                 .has_other_incarnation(sender.node, sender.incarnation);
-        if is_replaced || self.is_rival(sender) {
+        if has_other_incarnation || self.is_rival(sender) {
+            // The deferred messages are dropped. The two replicas exchange their memberships instead, which such a peer understands.
             self.send_report(sender.node, Rpc::RemovalNotice);
             self.send(sender.node, Rpc::MembershipRequest);
             return;
         }
+        // The response does not say whether the peer leads, so the peer is recorded as a verified leader in case it does.
         self.history.touch_pending().verified_leader = Some(VerifiedLeader {
             sender,
             lineage: None,
@@ -590,6 +599,7 @@ impl Group {
     }
 
     /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
+    ///
     /// With a strict limit of one request per tick:
     ///
     /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
@@ -626,11 +636,12 @@ impl Group {
         else {
             return;
         };
+        // The checks are over unless other messages still wait for a summary.
         self.history
             .pending
             .take_if(|pending| pending.deferred.is_empty());
         if (sender.node, sender.term) != (leader, self.term()) {
-            return;
+            return; // The check was for another leader or another term.
         }
         self.history.verified_term_and_incarnation = Some((sender.term, sender.incarnation));
         if self.history.export == Export::Done {

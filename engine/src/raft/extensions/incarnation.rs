@@ -107,7 +107,8 @@ impl Group {
                 return true;
             }
             // A leader that seems uncounted is accepted only if this replica's record may be outdated. The leader's term must then be
-            // later than that of the last applied configuration change, which is at `membership.index`.
+            // later than that of the last applied configuration change, which is at `membership.index`. If the log no longer has
+            // that entry, its term is `None`, and any leader's term counts as later.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
@@ -157,6 +158,7 @@ impl Group {
         if incarnation == 0 || is_exempt {
             return true;
         }
+        // Any other message must come from the sender's known incarnation. It is accepted if none is known yet.
         let known = self.incarnation_of(from);
         // Only a response shows that the sender follows this leader, so the incarnation is remembered only from a response.
         if let Role::Leader(leader) = &mut self.role
@@ -194,10 +196,10 @@ impl Group {
         !self.group_has_other_incarnation() || request.configuration > known.index
     }
 
-    /// Whether the applied membership has recorded this node's current incarnation. It is always true without incarnations.
+    /// Whether the applied membership has recorded this node's current incarnation. It is always true if this node has none (0).
     pub(in crate::raft) fn is_own_incarnation_recorded(&self) -> bool {
-        let known = self.membership.incarnations.get(&self.node);
-        self.incarnation == 0 || known == Some(&self.incarnation)
+        let recorded = self.membership.incarnations.get(&self.node);
+        self.incarnation == 0 || recorded == Some(&self.incarnation)
     }
 
     /// Whether this replica is uncounted: the applied membership, or a peer's newer one, has another incarnation of this node.
@@ -207,11 +209,11 @@ impl Group {
             || self.report_of_other_incarnation().is_some()
     }
 
-    /// Whether the group has recorded the incarnation of each member. It is always true without incarnations.
+    /// Whether the group has recorded the incarnation of each member. It is always true if this node has none (0).
     pub(in crate::raft) fn has_all_incarnations(&self) -> bool {
-        let known = &self.membership.incarnations;
+        let recorded = &self.membership.incarnations;
         let mut members = self.membership.members.keys();
-        self.incarnation == 0 || members.all(|id| known.contains_key(id))
+        self.incarnation == 0 || members.all(|id| recorded.contains_key(id))
     }
 
     /// Returns a copy of the change that also records this leader's incarnation, if the change adds a member and that incarnation
@@ -323,8 +325,8 @@ impl Group {
         // A node that joins as a voter starts as a learner, and then announces its command format (`formats.rs`). A learner without
         // that announcement has therefore lost its disk in the middle of a join. It rejoins as a voter if its own membership lists it
         // as one.
-        let missed_promotion = member.role == MemberRole::Learner
-            && reported.formats.of(self.node) < self.format.supported;
+        let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
+        let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
         if missed_promotion && own_record.role == MemberRole::Voter {
             member.role = MemberRole::Voter;
         }
@@ -334,7 +336,8 @@ impl Group {
     /// Whether `reported` shows that this empty replica is a wiped initial member: the group has the same initial members, and has
     /// recorded another incarnation of this node.
     ///
-    /// Such a report is accepted even from an unknown node, because all other initial members may have been replaced since.
+    /// Such a report is accepted even from an unknown node, because all other initial members may have been replaced since. A group that
+    /// admits only invited nodes (`Joins::Invited`) makes no such exception.
     pub(in crate::raft) fn is_wiped_founder_of(&self, reported: &Membership) -> bool {
         self.log.last() == Index::ZERO
             && self.limits.joins == Joins::Open
@@ -356,7 +359,7 @@ impl Group {
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
         let election_ticks = self.limits.election_ticks;
         let period = if self.report_of_other_incarnation().is_some() {
-            (election_ticks / 3).max(1) // An uncounted replica collects removal notices.
+            (election_ticks / 3).max(1) // An uncounted replica asks often, because it may need a quorum's removal notices to rejoin.
         } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
             UNRECORDED_TIMEOUTS * election_ticks
         } else {

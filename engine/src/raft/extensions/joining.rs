@@ -65,13 +65,15 @@ impl Group {
     /// Handles a `Join` request. A follower forwards it to the leader, unless another member has already forwarded it.
     ///
     /// Messages must reach the joining node before it is a member, so `Effects::learned` passes its address to the transport.
-    /// `lacks_barrier` is set by a witness that has no barrier yet.
+    /// `lacks_barrier` is set by a witness that has no barrier yet. `from` is the joining node, or the member that has forwarded the
+    /// request.
     pub(in crate::raft) fn on_join(
         &mut self,
         from: NodeId,
         request: JoinRequest,
         lacks_barrier: bool,
     ) {
+        // A joining replica cannot act for the group yet. A request with this node's own id is a delayed one, or from another process.
         if self.is_joining() || request.node == self.node {
             return;
         }
@@ -85,6 +87,7 @@ impl Group {
         } else if from == request.node
             && let Some(leader) = self.leader.filter(|&id| id != request.node)
         {
+            // The filter covers a wiped node that this follower still regards as its leader: the request must not go back to it.
             self.effects().learned.push((request.node, address));
             let request = Box::new(request);
             self.send(
@@ -119,8 +122,8 @@ impl Group {
                 .insert(request.node, request.incarnation);
         }
         // The new membership is computed only to check that the change is valid.
-        let next = self.membership.changed(&change, self.log.last().next());
-        next.map_err(JoinRefusal::from)?;
+        let new_membership = self.membership.changed(&change, self.log.last().next());
+        new_membership.map_err(JoinRefusal::from)?;
         self.try_append_conf_change(&change);
         if is_removal && let Role::Leader(leader) = &mut self.role {
             leader.pending_rejoin = Some(Box::new(request.clone())); // `add_wiped_node_again` continues from here.
@@ -267,6 +270,7 @@ impl Group {
         };
         let previous = leader.join_rounds.get(&request.node);
         let round = JoinRound {
+            // `on_join` has already stored this request's flag in the previous round (`update_lacks_barrier`).
             lacks_barrier: previous.is_some_and(|previous| previous.lacks_barrier),
             incarnation: request.incarnation,
             catch_up_index: self.log.commit(),
@@ -292,6 +296,7 @@ impl From<ChangeError> for JoinRefusal {
         match error {
             ChangeError::TooManyMembers(_) => Self::TooManyMembers,
             ChangeError::NoVoter => Self::LastVoter,
+            // `JoinRefusal` has no variants for the remaining errors, so `OtherRole` stands for all of them.
             ChangeError::Overtaken { .. }
             | ChangeError::AlreadyJoint
             | ChangeError::NotJoint

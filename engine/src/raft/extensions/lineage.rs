@@ -89,8 +89,8 @@ impl Lineage {
 
     /// Returns this lineage with the mark of a new leader, whose commit index is `commit`.
     ///
-    /// A full lineage normally drops its oldest mark. If the newer half of its marks is uncommitted, it drops the newest instead.
-    /// If it always dropped the oldest:
+    /// A full lineage normally drops its oldest mark, unless that one is pinned (`pinned_mark_count`) and the next goes instead. If the
+    /// newer half of its marks is uncommitted, it drops the newest. If it always dropped the oldest:
     ///
     /// 1. The group's replicas have two different histories. A replica of one history wins many elections, but commits nothing.
     /// 2. The marks of these terms displace the older marks, which prove that the histories differ.
@@ -99,9 +99,9 @@ impl Lineage {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
             let is_middle_mark_committed = marks[MAX_MARKS / 2].first_index <= commit;
-            let (oldest, newest) = (self.pinned_mark_count(), MAX_MARKS - 1);
+            let (oldest_unpinned, newest) = (self.pinned_mark_count(), MAX_MARKS - 1);
             marks.remove(if is_middle_mark_committed {
-                oldest
+                oldest_unpinned
             } else {
                 newest
             });
@@ -170,13 +170,13 @@ pub(crate) struct HistorySummary {
     /// In a sent summary, the sender's last committed entry.
     ///
     /// In a stored summary, this field has another use, and is usually zero. A joining witness (a voter without data) stores its
-    /// [barrier](super::barrier) here: the committed entry that a candidate must have to get the witness's vote.
+    /// [barrier](super::barrier) here: the commit index that a candidate must have reached to get the witness's vote.
     pub commit: (Index, Term),
     /// Whether the sender leads in the term of the message.
     pub leads: bool,
     /// The nonce of the request that this summary responds to, or 0.
     pub nonce: u64,
-    /// If the sender leads, the last index that the receiver has acknowledged to it.
+    /// In a leader's response to a request, the last index that the receiver has acknowledged to that leader. Otherwise zero.
     pub acknowledged: Index,
 }
 
@@ -193,6 +193,7 @@ impl HistorySummary {
     pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
         let (own_commit_index, _) = self.commit;
         let (index, term) = other.commit;
+        // An equal mark for the term of the last committed entry of `other` shows that both logs have that entry from the same leader.
         let mark = other.lineage.mark_of(term);
         own_commit_index >= index && mark.is_some() && self.lineage.mark_of(term) == mark
     }
@@ -207,9 +208,11 @@ impl HistorySummary {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
         let later_marks = &marks[marks.partition_point(|mark| mark.term <= term)..];
-        other.lineage.mark_of(term).is_some()
-            && later_marks.len() >= RETAINED_MARKS / 2
-            && (self.lineage.mark_of(term).is_none() || later_marks[0].previous_term != term)
+        let was_term_marked = other.lineage.mark_of(term).is_some();
+        let may_have_dropped_marks = later_marks.len() >= RETAINED_MARKS / 2;
+        let lacks_mark_of_term = self.lineage.mark_of(term).is_none();
+        let lacks_next_mark = || later_marks[0].previous_term != term;
+        was_term_marked && may_have_dropped_marks && (lacks_mark_of_term || lacks_next_mark())
     }
 
     /// Returns a copy of this summary, with `leads` also set if its log has a newer last term than that of `other`.
@@ -280,7 +283,13 @@ impl Evidence<'_> {
             || (commit_index > Index::ZERO && self.summary.lineage != Lineage::default())
     }
 
-    /// Compares the two histories.
+    /// Compares the two histories, in three steps:
+    ///
+    /// 1. A replica without an established history accepts any peer, unless one term has two different marks.
+    /// 2. With different foundings, the group was founded twice. The exception is a peer that has no established history, and whose
+    ///    marks do not conflict with this log.
+    /// 3. With the same founding, the histories have diverged if one term has two marks, or one log rules out an entry that the other
+    ///    has committed.
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
         let (own, other) = (self.summary, peer.summary);
         let marks_differ = own.lineage.has_different_mark_for_a_term(&other.lineage);

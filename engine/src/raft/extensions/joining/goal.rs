@@ -217,7 +217,8 @@ impl Group {
         }
     }
 
-    /// Returns the recipient of the next request: the leader if it is known, or else each of `peers` in turn.
+    /// Returns the recipient of the next request: the leader if it is known, or else each of `peers` in turn, in the order of
+    /// their ids. Returns `None` if no membership is desired, or no other node is known.
     pub(in crate::raft) fn next_recipient(
         &mut self,
         leader: Option<NodeId>,
@@ -241,6 +242,7 @@ impl Group {
         // that has rejoined since.
         let expected_index = if self.is_joining() {
             // The stored membership may be that of an earlier replica on this node, so an index from the leader is used instead.
+            // Until a leader has reported one, the index is zero, so the leader refuses the change if the membership has ever changed.
             self.lifecycle.leader_reported_index().unwrap_or_default()
         } else {
             self.membership.index
@@ -256,7 +258,8 @@ impl Group {
         }
     }
 
-    /// Tries one leadership transfer, and appends `removal` if this replica still leads afterwards.
+    /// Takes a leader's next step towards leaving. It first tries one leadership transfer. A later call appends `removal` if that
+    /// transfer has failed. Without a possible transferee, `removal` is appended at once.
     ///
     /// The only member of a group appends nothing. Its replica is deleted, and the group ceases to exist.
     fn leave_as_leader(&mut self, removal: &ConfChange) {
@@ -273,10 +276,11 @@ impl Group {
         }
         let transferee = self.best_transferee(/* rotation */ 0, |_| true);
         let goal = self.lifecycle.membership_goal_mut();
-        let has_tried_transfer =
+        // The flag is read and set in one step, so only the first call that gets here tries a transfer.
+        let had_tried_transfer =
             goal.is_none_or(|goal| std::mem::replace(&mut goal.has_tried_transfer, true));
         match transferee {
-            Some((transferee, _)) if !has_tried_transfer => self.on_transfer(transferee),
+            Some((transferee, _)) if !had_tried_transfer => self.on_transfer(transferee),
             Some(_) | None => self.try_append_conf_change(removal),
         }
     }
