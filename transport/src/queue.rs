@@ -18,11 +18,12 @@
 //! 2. It steps down while the lane to one of them is full, and the wake-up call is dropped.
 //! 3. That follower stays quiesced, although the group has no leader.
 //!
-//! Raft tolerates reordered messages as it tolerates lost ones. The appends of a group still keep their order, because a follower
-//! rejects an append that overtakes another, and the leader then resends both.
+//! Raft tolerates reordered messages as it tolerates lost ones. The queue nevertheless keeps each group's appends in order. A follower
+//! would reject an append that has overtaken another, and the leader would have to resend both.
 //!
-//! Within the data lane, a group with a large message gets a separate queue, its *backlog*. Backlogs are served round robin after
-//! the small messages of all other groups, so a small append waits for at most one large message.
+//! Within the data lane, all groups share one queue of small messages. A large message starts a separate queue for its group, a
+//! *backlog*. The group's later data messages, small or large, join that backlog until it is empty. A frame takes from the shared queue
+//! first, and then a limited share from the backlogs, round robin. Large messages thus delay another group's append by at most one share.
 
 mod lane;
 
@@ -37,15 +38,15 @@ use crate::config::Config;
 
 /// A message of at least this size starts a backlog for its group.
 const LARGE_BYTES: usize = 64 << 10;
-/// A frame takes no further message from the backlogs once it holds this many bytes from them.
+/// The backlogs' share of a frame. A frame takes no further message from them once it holds this many of their bytes.
 const BACKLOG_FRAME_BYTES: usize = 256 << 10;
 
 /// The queued messages for one peer.
 #[derive(Debug, Default)]
 pub struct Queue {
     control: Fifo,
-    /// The small messages of the data lane. The rest of that lane is in `backlogs`.
-    data: Fifo,
+    /// The data lane's shared queue of small messages. The rest of that lane is in `backlogs`.
+    small: Fifo,
     backlogs: Backlogs,
     /// The groups whose wake-up call was accepted although the control lane was full. The set is cleared when that lane has room
     /// for a message again.
@@ -81,12 +82,13 @@ struct Backlogs {
 #[derive(Debug, Clone, Copy)]
 struct Turn {
     group: GroupId,
-    /// The number of small messages that had been pushed to [`Queue::data`] when the backlog began. Some of them may belong to this
-    /// group, so the backlog waits until that many have been popped.
+    /// The number of small messages that had been pushed to [`Queue::small`] when the backlog began. Some of them may belong to
+    /// this group and must not be overtaken, so the backlog waits until that many have been popped.
     small_ahead: u64,
 }
 
 impl Backlogs {
+    /// Appends a message to its group's backlog. `small_ahead` is used only if the message starts that backlog.
     fn push(&mut self, item: Item, bytes: usize, small_ahead: u64) {
         let backlog = self.by_group.entry(item.group).or_default();
         if backlog.items.is_empty() {
@@ -97,8 +99,8 @@ impl Backlogs {
         self.bytes += bytes;
     }
 
-    /// Takes the next group's oldest message, unless that backlog may not start yet. `small_popped` is the number of small messages
-    /// that have been popped so far. Returns the message and its size.
+    /// Takes the oldest message of the backlog whose turn it is, and returns it with its size. `small_popped` is the number of small
+    /// messages that have been popped so far. Returns `None` while that backlog waits for earlier small messages (`small_ahead`).
     fn pop(&mut self, small_popped: u64) -> Option<(Item, usize)> {
         let turn = *self
             .turns
@@ -146,12 +148,13 @@ impl Queue {
                 self.woken_while_full.clear();
                 self.control.push(item, bytes);
             }
+            // The control lane is full. `insert` returns true only for the group's first wake-up call, which may exceed the limit.
             Lane::Control
                 if item.message.is_wake_up_call() && self.woken_while_full.insert(item.group) =>
             {
                 self.control.push(item, bytes);
             }
-            Lane::Data if self.data.bytes + self.backlogs.bytes + bytes <= config.queue_bytes => {
+            Lane::Data if self.small.bytes + self.backlogs.bytes + bytes <= config.queue_bytes => {
                 self.push_data(item);
             }
             Lane::Control | Lane::Data => return Err(LaneFull),
@@ -163,15 +166,15 @@ impl Queue {
     pub(crate) fn push_data(&mut self, item: Item) {
         let bytes = weight(&item.message);
         if bytes >= LARGE_BYTES || self.backlogs.by_group.contains_key(&item.group) {
-            let small_pushed = self.data.popped + self.data.items.len() as u64;
+            let small_pushed = self.small.popped + self.small.items.len() as u64;
             self.backlogs.push(item, bytes, small_pushed);
         } else {
-            self.data.push(item, bytes);
+            self.small.push(item, bytes);
         }
     }
 
-    /// Takes about one frame of messages: control messages up to `frame_bytes`, and then as much data as fits. At least one data
-    /// message is included if any is queued, so control messages cannot starve data.
+    /// Takes about one frame of messages: control messages up to `frame_bytes`, then the small data messages that still fit, and then
+    /// the backlogs' share. At least one data message is included if any is queued, so control messages cannot starve data.
     pub fn take(&mut self, frame_bytes: usize) -> Vec<Item> {
         let mut taken = Vec::new();
         self.take_into(&mut taken, frame_bytes);
@@ -187,25 +190,26 @@ impl Queue {
             total += bytes;
             taken.push(item);
         }
-        let small_popped_before = self.data.popped;
+        let small_popped_before = self.small.popped;
         let mut next_fits = true; // the first small message is taken even if the frame is full
-        while next_fits && let Some((item, bytes)) = self.data.pop() {
+        while next_fits && let Some((item, bytes)) = self.small.pop() {
             total += bytes;
             taken.push(item);
-            let next = self.data.items.front();
+            let next = self.small.items.front();
             next_fits = next.is_some_and(|next| total + weight(&next.message) <= frame_bytes);
         }
         // A frame is delivered only when it has arrived completely, so a large message delays the small appends in its frame. While
         // small appends flow, every second frame therefore skips the backlogs.
-        let has_small_data = self.data.popped > small_popped_before;
+        let took_small = self.small.popped > small_popped_before;
         let backlogs = &mut self.backlogs;
-        let skips_backlogs = backlogs.bytes > 0 && has_small_data && !backlogs.skipped_last_frame;
+        let skips_backlogs = backlogs.bytes > 0 && took_small && !backlogs.skipped_last_frame;
         backlogs.skipped_last_frame = skips_backlogs;
-        // The backlogs have their own byte limit, in addition to the messages above.
+        // The backlogs' share is added to the messages above. The minimum of 1 admits one message even if `frame_bytes` is 0.
+        let backlog_share = frame_bytes.clamp(1, BACKLOG_FRAME_BYTES);
         let mut backlog_total = 0;
         while !skips_backlogs
-            && backlog_total < frame_bytes.clamp(1, BACKLOG_FRAME_BYTES)
-            && let Some((item, bytes)) = backlogs.pop(self.data.popped)
+            && backlog_total < backlog_share
+            && let Some((item, bytes)) = backlogs.pop(self.small.popped)
         {
             backlog_total += bytes;
             taken.push(item);
@@ -215,12 +219,12 @@ impl Queue {
     /// Frees the memory that a burst has left unused.
     pub fn shrink_to_fit(&mut self) {
         self.control.items.shrink_to_fit();
-        self.data.items.shrink_to_fit();
+        self.small.items.shrink_to_fit();
     }
 
     /// Returns the approximate size of all queued messages in bytes.
     pub fn bytes(&self) -> usize {
-        self.control.bytes + self.data.bytes + self.backlogs.bytes
+        self.control.bytes + self.small.bytes + self.backlogs.bytes
     }
 }
 

@@ -7,7 +7,8 @@
 //!   32 random bytes | proof of 32 bytes  ─▶   verifies the proof before it sends or accepts anything else
 //!   verifies the proof                   ◀─   proof of 32 bytes
 //! ```
-//! The *hello* is the first message of each end, and states its node id. The random bytes are that end's nonce.
+//! The *dialler* is the end that connects. The *hello* is the first message of each end, and states its node id. The random bytes are
+//! that end's nonce.
 //!
 //! A proof is an HMAC-SHA-256 that is keyed with the secret. It covers the prover's role, both hellos and both ends' random bytes.
 //! It therefore cannot be replayed on another connection, in the other direction or for another node. The dialler sends its proof
@@ -56,6 +57,7 @@ impl Secret {
         Ok(Self(secret.into()))
     }
 
+    /// Returns the HMAC for the proof of `prover`. The prover finalises it, and the other end verifies the received proof with it.
     fn proof(&self, prover: Prover, transcript: &Transcript) -> Hmac<Sha256> {
         let hmac = Hmac::<Sha256>::new_from_slice(&self.0);
         let mut hmac = hmac.expect("a key of any length is one");
@@ -66,7 +68,7 @@ impl Secret {
         for part in transcript.hellos {
             hmac.update(&part);
         }
-        for part in transcript.random {
+        for part in transcript.nonces {
             hmac.update(&part);
         }
         hmac
@@ -82,7 +84,7 @@ enum Prover {
 /// The handshake bytes that a proof covers. In each pair, the dialler's bytes are first.
 struct Transcript {
     hellos: [[u8; HELLO_BYTES]; 2],
-    random: [[u8; RANDOM_BYTES]; 2],
+    nonces: [[u8; RANDOM_BYTES]; 2],
 }
 
 /// Sends the dialler's proof, and verifies the acceptor's. `hellos` holds both hellos, the dialler's first.
@@ -91,16 +93,17 @@ pub async fn prove_as_dialler(
     secret: &Secret,
     hellos: [[u8; HELLO_BYTES]; 2],
 ) -> Result<(), Error> {
-    let ours = rand::random();
+    let our_nonce = rand::random();
+    let their_nonce = read(stream).await?;
     let transcript = Transcript {
         hellos,
-        random: [ours, read(stream).await?],
+        nonces: [our_nonce, their_nonce],
     };
     let proof = secret.proof(Prover::Dialler, &transcript).finalize();
-    let response = [&ours[..], &proof.into_bytes()].concat();
+    let response = [&our_nonce[..], &proof.into_bytes()].concat();
     stream.writer.send(&response).await?;
-    let theirs: [u8; PROOF_BYTES] = read(stream).await?;
-    check(&secret.proof(Prover::Acceptor, &transcript), &theirs)
+    let their_proof: [u8; PROOF_BYTES] = read(stream).await?;
+    check(&secret.proof(Prover::Acceptor, &transcript), &their_proof)
 }
 
 /// Verifies the dialler's proof, and sends the acceptor's. `ours` is the nonce that this node sent after its hello.
@@ -110,12 +113,13 @@ pub async fn prove_as_acceptor(
     hellos: [[u8; HELLO_BYTES]; 2],
     ours: [u8; RANDOM_BYTES],
 ) -> Result<(), Error> {
+    let their_nonce = read(stream).await?;
     let transcript = Transcript {
         hellos,
-        random: [read(stream).await?, ours],
+        nonces: [their_nonce, ours],
     };
-    let theirs: [u8; PROOF_BYTES] = read(stream).await?;
-    check(&secret.proof(Prover::Dialler, &transcript), &theirs)?;
+    let their_proof: [u8; PROOF_BYTES] = read(stream).await?;
+    check(&secret.proof(Prover::Dialler, &transcript), &their_proof)?;
     let proof = secret.proof(Prover::Acceptor, &transcript).finalize();
     Ok(stream.writer.send(&proof.into_bytes()).await?)
 }
@@ -142,7 +146,7 @@ mod tests {
         let secret = Secret::new(&[7; 32]).expect("long enough");
         let transcript = Transcript {
             hellos: [[1; HELLO_BYTES], [2; HELLO_BYTES]],
-            random: [[3; RANDOM_BYTES], [4; RANDOM_BYTES]],
+            nonces: [[3; RANDOM_BYTES], [4; RANDOM_BYTES]],
         };
         for (prover, start) in [
             (Prover::Dialler, [86, 70, 115, 5, 137, 4, 235, 179]),

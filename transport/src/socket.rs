@@ -14,14 +14,14 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixStream};
 
 const UNIX_PREFIX: &str = "unix:";
-/// The placeholder address for both ends of a Unix socket.
-const UNIX_END: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+/// The placeholder address for both ends of a Unix socket, which have neither an IP address nor a port.
+const UNIX_PLACEHOLDER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 /// The length of the kernel's queue of connections that are not accepted yet.
 const BACKLOG: u32 = 1024;
 
 /// Returns the address in a `unix` or `unixs` URL, and whether it uses TLS. All text after the scheme is the path.
 ///
-/// A Unix socket has no port. The address gets port 1, because port 0 means "no address" in the handshake between peers.
+/// A Unix socket has no port. The returned address may be announced to peers, where port 0 means "no address", so it gets port 1.
 pub fn parse_unix_url(url: &str) -> Option<(PeerAddress, bool)> {
     let (scheme, path) = url.trim().split_once(':')?;
     let path = path.strip_prefix("//").unwrap_or(path);
@@ -38,7 +38,8 @@ pub fn unix_path(host: &str) -> Option<&str> {
 
 /// Returns the name that a certificate for this host must have.
 ///
-/// For a Unix socket, that is the `HOST` of a path in etcd's form `HOST:PORT`, or `localhost` for any other path.
+/// etcd names its socket files like TCP addresses: the URL `unix://HOST:PORT` means a file called `HOST:PORT`. The name for such a path
+/// is `HOST`. The name for any other Unix socket is `localhost`.
 pub fn certified_name(host: &str) -> &str {
     unix_path(host).map_or(host, |path| {
         path.split_once(':').map_or("localhost", |(name, _)| name)
@@ -88,14 +89,14 @@ impl Bound {
             }
             return UnixListener::bind(path).map(Self::Unix);
         }
-        let listener = match is_wildcard(host).then(|| dual_stack(port)) {
-            // The host is not a wildcard.
+        let dual_stack_if_wildcard = is_wildcard(host).then(|| listen_dual_stack(port));
+        let listener = match dual_stack_if_wildcard {
             None => TcpListener::bind((host, port)).await,
-            // Any error except a busy port is taken to mean that the machine has no IPv6.
+            // Any error except a busy port is taken to mean that the machine has no IPv6, so only IPv4 is served.
             Some(Err(error)) if error.kind() != ErrorKind::AddrInUse => {
                 TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await
             }
-            Some(bound) => bound,
+            Some(bound_or_busy) => bound_or_busy,
         };
         listener.map(Self::Tcp)
     }
@@ -103,7 +104,7 @@ impl Bound {
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),
-            Self::Unix(_) => Ok(UNIX_END),
+            Self::Unix(_) => Ok(UNIX_PLACEHOLDER),
         }
     }
 
@@ -115,13 +116,13 @@ impl Bound {
                 from.set_ip(from.ip().to_canonical()); // a dual-stack socket reports an IPv4 client as `::ffff:a.b.c.d`
                 Ok((stream, from))
             }
-            Self::Unix(listener) => Ok((as_tcp(listener.accept().await?.0)?, UNIX_END)),
+            Self::Unix(listener) => Ok((as_tcp(listener.accept().await?.0)?, UNIX_PLACEHOLDER)),
         }
     }
 }
 
 /// Listens on all IPv4 and IPv6 addresses with one socket.
-fn dual_stack(port: u16) -> io::Result<TcpListener> {
+fn listen_dual_stack(port: u16) -> io::Result<TcpListener> {
     let socket = TcpSocket::new_v6()?;
     SockRef::from(&socket).set_only_v6(false)?;
     socket.set_reuseaddr(true)?;
@@ -148,7 +149,7 @@ pub(crate) fn tune(
 ) -> io::Result<IpAddr> {
     match SockRef::from(stream).peer_addr()?.as_socket() {
         Some(remote) => set_options(stream).map(|()| remote.ip()),
-        None => Ok(UNIX_END.ip()),
+        None => Ok(UNIX_PLACEHOLDER.ip()), // only a Unix socket has no IP address
     }
 }
 

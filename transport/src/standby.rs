@@ -8,13 +8,14 @@
 //!   dials, and sends TAG                ─▶
 //!                                       ◀─    responds with TAG, and keeps the connection
 //!                                       ◀─    when its own dial has failed: sends its hello, the first message of a handshake
-//!   accepts, and offers a new connection
+//!   completes the handshake, and offers a new connection
 //! ```
 //! A node does not know in advance whether it can be dialled. It offers one connection to each peer if it is registered in a cluster
-//! ([`multiraft_engine::enrolment`]), or if it listens on etcd peer URLs ([`PeerPorts`](crate::ports::PeerPorts)). A peer with an
-//! older version does not respond with `TAG`, and does not keep the connection.
+//! ([`multiraft_engine::enrolment`]), or if it listens on etcd peer URLs ([`PeerPorts`](crate::ports::PeerPorts)). A peer keeps
+//! the connection under the same conditions. Any other peer, or one with an older version, does not respond with `TAG`.
 //!
-//! [`offer_forever`] is the offering side, and [`Standbys`] is the peer's side.
+//! [`offer_forever`] is the offering side, and [`Standbys`] is the side that keeps and uses the offers. Each side calls the other
+//! node `peer`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,13 +34,13 @@ use crate::inquiry;
 use crate::link::{Common, Link};
 use crate::stream::Stream;
 
-/// The request that offers a connection, and also the response that accepts it.
+/// The request that offers a connection, and also the response which confirms that the connection is kept.
 pub(crate) const TAG: &[u8] = b"\0standby";
-/// An unused connection is replaced after this time, because a firewall may have dropped it silently.
+/// The offering side replaces an unused connection after this time, because a firewall may have dropped it silently.
 const LIFETIME: Duration = Duration::from_secs(10);
 /// How long a direct dial runs before the standby connection is tried too.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// Replaces [`HEAD_START`] if the last dial of the peer had to use a standby connection.
+/// Replaces [`HEAD_START`] if the last dial to the peer had to use a standby connection.
 const SHORT_HEAD_START: Duration = Duration::from_millis(50);
 /// The timeout for obtaining a standby connection and completing the handshake on it.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -58,11 +59,11 @@ pub(crate) struct Standbys {
 
 /// A peer's latest standby connection.
 struct Offer {
-    /// `None` once a dial has used the connection.
+    /// `None` once a dial has taken the connection. The rest of the offer stays, so that `last_dial_used_standby` is not lost.
     stream: Option<Stream>,
     /// When the offer arrived.
     arrived_at: Instant,
-    /// Whether the last dial of the peer succeeded on a standby connection. The peer's next offer inherits this flag.
+    /// Whether the last dial to the peer succeeded on a standby connection. The peer's next offer inherits this flag.
     last_dial_used_standby: bool,
 }
 
@@ -79,6 +80,7 @@ impl Standbys {
         let last_dial_used_standby = offers
             .remove(&peer)
             .is_some_and(|old| old.last_dial_used_standby);
+        // A peer renews its offer after one `LIFETIME`. An offer of twice that age is from a peer that has stopped offering.
         offers.retain(|_, offer| offer.arrived_at.elapsed() < 2 * LIFETIME);
         if offers.len() < MAX_PEERS {
             offers.insert(
@@ -95,17 +97,17 @@ impl Standbys {
 
     /// Takes the peer's standby connection, or returns `None` if there is none.
     ///
-    /// A peer offers a new connection as soon as one is used. If an earlier dial has taken the connection, and the last dial succeeded
-    /// on a standby connection, this method therefore waits for that next offer.
+    /// An earlier dial may have taken the connection already. The peer then offers a new one at once. This method waits for that offer
+    /// only if the last dial succeeded on a standby connection. The caller must apply a timeout.
     async fn take(&self, peer: NodeId) -> Option<Stream> {
         loop {
             let offered = self.offered.notified();
-            let (stream, expects_new_offer) = self
+            let (stream, waits_for_next_offer) = self
                 .offers
                 .lock()
                 .get_mut(&peer)
                 .map(|offer| (offer.stream.take(), offer.last_dial_used_standby))?;
-            if stream.is_some() || !expects_new_offer {
+            if stream.is_some() || !waits_for_next_offer {
                 return stream;
             }
             offered.await;
@@ -126,7 +128,11 @@ impl Standbys {
             .get(&peer)
             .is_some_and(|offer| offer.last_dial_used_standby);
         let via_standby = async {
-            let initiating = async { initiate(self.take(peer).await.ok_or(Error::Closed)?).await };
+            // The errors of this attempt are never reported: if both attempts fail, `staggered` returns the error of `direct`.
+            let initiating = async {
+                let standby = self.take(peer).await.ok_or(Error::Closed)?;
+                initiate(standby).await
+            };
             let initiated = timeout(HANDSHAKE_TIMEOUT, initiating)
                 .await
                 .unwrap_or(Err(Error::Silent));
@@ -156,7 +162,8 @@ impl Standbys {
 pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello)) {
     let (common, peer) = (&link.common, link.node);
     let (mut backoff, mut warned_at) = (common.config.backoff(), None::<Instant>);
-    let mut may_warn = || {
+    // A result of true starts the next `WARNING_INTERVAL`, so the caller must then log its warning.
+    let mut claim_warning = || {
         let is_due = warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
         if is_due {
             warned_at = Some(Instant::now());
@@ -165,21 +172,22 @@ pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello
     };
     while link.is_named() {
         for address in link.addresses() {
+            // The offers go to one address until it fails. The next address is tried then.
             let error = loop {
                 match offer_once(common, peer, &address).await {
                     Ok(Some((stream, hello))) => {
-                        if may_warn() {
+                        if claim_warning() {
                             tracing::warn!(%peer, "the peer cannot dial this member: check this member's peer address, certificate and firewall");
                         }
                         accept(stream, hello);
                     }
-                    Ok(None) if link.is_named() => {} // the connection has expired unused, and is replaced
-                    Ok(None) => return,
+                    Ok(None) if link.is_named() => {} // the peer has not used the connection, which is replaced
+                    Ok(None) => return,               // the peer has left this node's groups
                     Err(error) => break error,
                 }
                 backoff.reset();
             };
-            if matches!(error, Error::Cluster { .. }) && may_warn() {
+            if matches!(error, Error::Cluster { .. }) && claim_warning() {
                 // Scripts search the log for this error text, which is the same as in etcd.
                 tracing::warn!(%peer, %address, error = "cluster ID mismatch", "the peer belongs to another cluster");
             }
@@ -203,7 +211,7 @@ async fn offer_once(
     let offered = timeout(common.config.handshake_timeout, offering).await;
     let (mut stream, response) = offered.unwrap_or(Err(Error::Silent))?;
     if response != TAG {
-        // The peer has an older version. The wait limits the rate of further offers.
+        // The peer has not kept the connection, for example because it has an older version. The wait limits the rate of further offers.
         sleep(LIFETIME).await;
         return Ok(None);
     }

@@ -45,9 +45,10 @@ pub struct Stream {
     pub writer: Writer,
     /// The peer's IP address.
     pub remote: IpAddr,
-    /// The certificate chain that the peer presented, beginning with the leaf.
+    /// The certificate chain that the peer presented, beginning with the leaf. It is empty without TLS.
     pub(crate) chain: Vec<CertificateDer<'static>>,
-    /// Whether the peer's certificate must name its node id. Other settings identify a peer by its host, or not at all.
+    /// Whether the peer's certificate must name its node id (`PeerCheck::Node`). The other checks identify a peer by its host, or not
+    /// at all.
     must_name_node: bool,
 }
 
@@ -75,16 +76,15 @@ impl Stream {
         let Credentials::Certificates(certificates) = credentials else {
             return Ok(Self::plain(stream, remote));
         };
-        // This placeholder name is neither sent nor checked. The peer's identity is checked after the TLS handshake.
-        let name = ServerName::try_from("multiraft").expect("a name");
-        let tls_config = certificates.current();
+        // `rustls` requires a server name, but this one is neither sent nor checked. The peer's identity is checked after the TLS
+        // handshake: its host by `check_dialled` below, or its node id by `check_identity`.
+        let placeholder_name = ServerName::try_from("multiraft").expect("a name");
+        let tls_config = certificates.current(); // built from the latest reload of the certificate files
         let stream = BufReader::with_capacity(READ_BYTES, stream);
-        // If this node has separate certificates for outgoing connections (`dialling`), use their connector. `current` returns the
-        // TLS configuration for the certificates that were loaded last.
-        let connector = tls_config
-            .dialling
-            .map_or(tls_config.connector, |own| own.current().connector);
-        let stream = connector.connect(name, stream).await?;
+        // A node may have separate certificates for outgoing connections (`dialling`). They take precedence over its main ones.
+        let dialling_config = tls_config.dialling.map(|dialling| dialling.current());
+        let connector = dialling_config.map_or(tls_config.connector, |config| config.connector);
+        let stream = connector.connect(placeholder_name, stream).await?;
         let stream = Self::tls(stream.into(), remote, &tls_config.check);
         tls_config
             .check
@@ -121,8 +121,8 @@ impl Stream {
     }
 
     fn tls(stream: Socket, remote: IpAddr, check: &PeerCheck) -> Self {
-        let presented = stream.get_ref().1.peer_certificates();
-        let chain = presented.unwrap_or_default().to_vec();
+        let (_, session) = stream.get_ref();
+        let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let (reader, writer) = split(stream);
         Self {
             reader: Reader::Tls(reader),
@@ -162,6 +162,7 @@ impl AsyncRead for Reader {
         match self.get_mut() {
             Self::Plain(reader) => Pin::new(reader).poll_read(cx, out),
             Self::Tls(reader) => Poll::Ready(match ready!(Pin::new(reader).poll_read(cx, out)) {
+                // The peer has closed without `close_notify`. A read of no bytes reports a normal end of stream.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(()),
                 result => result,
             }),
@@ -208,6 +209,7 @@ async fn write_pieces(
     pieces: &mut VecDeque<Bytes>,
 ) -> Result<(), Error> {
     while let Some(first) = pieces.front() {
+        // A write of only empty pieces would return 0, which means a closed connection below.
         if first.is_empty() {
             pieces.pop_front();
             continue;
@@ -222,6 +224,7 @@ async fn write_pieces(
         if written == 0 {
             return Err(Error::Closed);
         }
+        // The written bytes are removed from the front. The last piece may have been written only in part.
         while let Some(piece) = pieces.front_mut().filter(|_| written > 0) {
             let part = written.min(piece.len());
             piece.advance(part);

@@ -14,6 +14,9 @@
 //! - The *directory* is an optional replicated registry of the cluster's nodes and their addresses. It is not a directory on disk.
 //! - A node in that registry is *enrolled*, and the *roster* is the list of enrolled nodes.
 //! - A *twin* is another process that runs under the same node id.
+//! - A *standby* is an idle connection that this node opens in advance. The peer uses it if it cannot dial this node.
+//!
+//! The field `links` also owns the transport's background tasks, so tasks of all kinds are started with `links.spawn`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -63,7 +66,8 @@ pub struct TcpTransport {
 
 /// The state that the transport shares with the tasks that serve incoming connections.
 struct Shared {
-    /// The configuration, credentials, metrics and admission rules, which all kinds of connection use.
+    /// The configuration, credentials, metrics and admission rules, which all kinds of connection use. `common.admission` also holds the
+    /// state for reaching peers: the address book and the dialler.
     common: Arc<Common>,
     links: Arc<Links>,
     snapshots: Snapshots,
@@ -149,6 +153,7 @@ impl TcpTransport {
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
+        // `met_enrolled_peer_at` is set only while this node is not enrolled. `is_recent` gives it the same time limit as a twin.
         twin::was_detected_recently(common)
             || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
     }
@@ -314,8 +319,8 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // A node that has lost its disk asks a group to replace the member with its id. `address` is that member's recorded address. The
-    // replacement is allowed only if no twin still runs there.
+    // A node that has lost its disk asks a group to *displace* (replace) the member with its id. `address` is that member's recorded
+    // address. The request is allowed only if no twin still runs there. `is_join_requested` says that an operator has ordered it.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_ruled_out(
             &self.shared.common,
@@ -325,7 +330,7 @@ impl Transport for TcpTransport {
         )
     }
 
-    // Each connected peer has a counter that changes with every received frame, so that the engine can detect a silent peer.
+    // A peer's *pulse* is a counter that changes with every frame from that peer, so that the engine can detect a silent peer.
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         self.shared.links.liveness_counters()
     }
@@ -370,8 +375,8 @@ impl Transport for TcpTransport {
             let offering = offer_standbys(Arc::clone(&self.shared));
             self.shared.links.spawn(offering);
             let shared = Arc::clone(&self.shared);
-            let working = async move { shared.snapshots.work().await };
-            self.shared.links.spawn(working);
+            let sending_snapshots = async move { shared.snapshots.work().await };
+            self.shared.links.spawn(sending_snapshots);
             // Each set of certificate files is reloaded periodically: the main one, and an optional one for dialling.
             if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
                 for files in certificates.current().dialling.iter().chain([certificates]) {
@@ -398,7 +403,7 @@ async fn bind_listeners(
 ) -> Result<Vec<(Bound, Credentials)>, Error> {
     let mut listeners = Vec::new();
     for (listen_address, has_tls) in &ports.listeners {
-        let address = socket::url(listen_address, *has_tls);
+        let address = socket::url(listen_address, *has_tls); // for the error or the warning
         let bound = Bound::open(&listen_address.host, listen_address.port).await;
         let credentials = if *has_tls {
             credentials.clone()
@@ -413,6 +418,7 @@ async fn bind_listeners(
         }
     }
     if listeners.is_empty() {
+        // `ports` lists no listener.
         let (host, port) = (config.host.clone(), config.port);
         let bound = TcpListener::bind((host.as_str(), port)).await;
         let address = PeerAddress { host, port }.to_string();
@@ -433,28 +439,28 @@ impl Shared {
     /// Serves an incoming connection until it ends. `hello` yields the connection together with the dialler's hello.
     ///
     /// The number of concurrent handshakes is limited. `evicted` completes if this handshake must make room for a newer one, and
-    /// the handshake is then cancelled.
+    /// the handshake then fails with `Error::Displaced`.
     async fn serve(
         &self,
         hello: impl Future<Output = Result<(Stream, Hello), Error>>,
         from: SocketAddr,
         evicted: impl Future<Output = ()>,
     ) {
-        // The handshake refuses the dialler if a twin of it is already connected. It compares their random process ids for that.
+        // Each process has a random id. The handshake refuses the dialler as a twin if its node is already connected with another id.
         let connected_process_id = |node| self.links.get(node)?.process();
         let responding = Box::pin(async {
             handshake::respond(hello.await?, &self.common, connected_process_id).await
         });
         let responding = tokio::time::timeout(self.common.config.handshake_timeout, responding);
-        let outcome = tokio::select! {
+        let handshake_result = tokio::select! {
             result = responding => result.unwrap_or(Err(Error::Silent)),
             () = evicted => Err(Error::Displaced),
         };
-        let result = match outcome {
+        let served = match handshake_result {
             Ok(accepted) => self.on_accepted(accepted, from).await,
             Err(error) => Err(error),
         };
-        let Err(error) = result else {
+        let Err(error) = served else {
             return;
         };
         if matches!(error, Error::Io(_) | Error::Closed) {
@@ -479,7 +485,7 @@ impl Shared {
             purpose,
         } = accepted;
         // The incarnation is the random id of the dialler's data on disk.
-        let dialler = (node, peer.incarnation);
+        let node_and_incarnation = (node, peer.incarnation);
         match purpose {
             Purpose::Messages(announced) => {
                 // The link needs an address for the peer. `Told` holds the one that the peer has announced. A peer of an earlier
@@ -489,10 +495,13 @@ impl Shared {
                 let reached = announced.map_or(source, Reached::Told);
                 self.links.serve(node, reached, (stream, peer)).await?;
             }
-            Purpose::Snapshots => self.snapshots.receive(stream, dialler).await,
+            Purpose::Snapshots => self.snapshots.receive(stream, node_and_incarnation).await,
             Purpose::Inquiry => {
-                // `serve` returns the stream if the peer opens a tunnel on it.
-                if let Some(stream) = self.inquiries.serve(&self.common, dialler, stream).await? {
+                // `inquiries.serve` returns the stream only if the peer opens a tunnel on it.
+                let serving = self
+                    .inquiries
+                    .serve(&self.common, node_and_incarnation, stream);
+                if let Some(stream) = serving.await? {
                     self.tunnels
                         .serve(&self.common, (node, from), stream)
                         .await?;
@@ -520,7 +529,8 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
             }
         };
         // Each handshake takes one of a limited number of slots. If none is free, another handshake is evicted, and its `slot.lost()`
-        // completes. A peer has authenticated from a *known* address before, so a few handshakes from there are evicted last.
+        // completes. An IP address is *known* if a peer has authenticated from it before. Its handshakes are evicted last, as long as
+        // they are few.
         let mut slot = if shared.common.admission.is_known(from.ip()) {
             pending.admit_known(from.ip())
         } else {
@@ -539,36 +549,40 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
 
 /// Keeps a standby connection open to each peer that shares a group with this node, if standbys are enabled.
 ///
-/// A standby is an idle connection that the peer uses when it cannot dial this node, for example because of a firewall. This node
-/// then serves the standby like an incoming connection. See [`standby`].
+/// One task for each peer makes the offers. Once the peer uses a standby, this node serves it like an incoming connection. See
+/// [`standby`].
 async fn offer_standbys(shared: Arc<Shared>) {
     let (mut tasks, mut peers_with_task) = (tokio::task::JoinSet::new(), BTreeSet::new());
     loop {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
+        // `named` returns the members of this node's groups. Enrolment can enable standbys later, so each round tests `has_standbys`.
         let member_links = shared
             .links
             .named()
             .into_keys()
             .filter(|_| shared.common.admission.has_standbys())
             .filter_map(|peer| shared.links.get(peer));
+        // `insert` returns false for a peer that already has a task.
         for link in member_links.filter(|link| peers_with_task.insert(link.node)) {
             let (shared, peer) = (Arc::clone(&shared), link.node);
             // `accept` runs when the peer sends a hello on the standby. The stream records no remote port, so `from` has port 0.
             let accept = move |stream: Stream, hello| {
-                let (serving, from) = (Arc::clone(&shared), SocketAddr::new(stream.remote, 0));
+                let from = SocketAddr::new(stream.remote, 0);
+                let task_shared = Arc::clone(&shared);
                 let hello = std::future::ready(Ok((stream, hello)));
                 let never_evicted = std::future::pending::<()>();
                 shared
                     .links
-                    .spawn(async move { serving.serve(hello, from, never_evicted).await });
+                    .spawn(async move { task_shared.serve(hello, from, never_evicted).await });
             };
             tasks.spawn(async move {
                 standby::offer_forever(link, accept).await;
                 peer
             });
         }
+        // The search for new members has no interval setting of its own, and borrows this short one.
         tokio::time::sleep(shared.common.config.introduce_after).await;
     }
 }

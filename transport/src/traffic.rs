@@ -1,4 +1,6 @@
-//! Counts the traffic of individual groups by peer. A group is counted only from the first call of [`Traffic::of`] for it.
+//! Counts the traffic of individual groups by peer.
+//!
+//! Counting is on demand: [`Traffic::of`] both reads a group's counters and registers the group. Unregistered groups are not counted.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,7 +22,7 @@ pub struct Traffic {
 #[derive(Debug, Default)]
 struct GroupTraffic {
     peers: BTreeMap<NodeId, PeerTraffic>,
-    /// One count for all peers, so that it does not fall when a peer is removed.
+    /// The heartbeats that were dropped for lack of a connection. All peers share this count, so it does not fall when one is removed.
     unsent_heartbeats: u64,
 }
 
@@ -42,10 +44,10 @@ impl Traffic {
     pub fn of(&self, group: GroupId, peers: &[NodeId]) -> BTreeMap<NodeId, PeerTraffic> {
         self.is_used.store(true, Ordering::Relaxed);
         let mut groups = self.groups.lock();
-        let known = &mut groups.entry(group).or_default().peers;
-        let counted = |peer: &NodeId| (*peer, known.get(peer).copied().unwrap_or_default());
-        *known = peers.iter().map(counted).collect();
-        known.clone()
+        let counters = &mut groups.entry(group).or_default().peers;
+        let kept_or_zero = |peer: &NodeId| (*peer, counters.get(peer).copied().unwrap_or_default());
+        *counters = peers.iter().map(kept_or_zero).collect();
+        counters.clone()
     }
 
     /// Returns how many of a group's heartbeats were dropped for lack of a connection. The count starts at the first call of
@@ -59,7 +61,7 @@ impl Traffic {
     }
 
     /// Counts the heartbeats among messages that were dropped for lack of a connection. `Rest` counts too: it is the message with
-    /// which a leader announces a pause in its heartbeats.
+    /// which a leader announces a pause in its heartbeats. The dropped messages in `PeerTraffic::unsent` are added through `count`.
     pub(crate) fn on_unsent(&self, envelopes: &[Envelope]) {
         let mut groups = self.groups.lock();
         for envelope in envelopes {

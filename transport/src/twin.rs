@@ -17,7 +17,7 @@
 //!   twin, or if the operator has explicitly requested the join.
 //!
 //! A process *detects* a twin in two ways: its own dial reaches the twin, or a peer refuses it with `Error::Duplicate`. A detection and
-//! a dial's result each stay valid for a few seconds, their *validity period*. No replacement proceeds while a detection is valid.
+//! a dial's result each count as *recent* for a few seconds, their *validity period*. A recent detection blocks every replacement.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,9 +35,11 @@ use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
 
-/// The validity period, as a multiple of the maximum delay between two connection attempts.
+/// The validity period, as a multiple of the maximum delay between two connection attempts. Repeated refusals therefore keep a
+/// detection recent.
 const VALIDITY_BACKOFFS: u32 = 2;
-/// How long a process yields, in validity periods. The next dial follows after about one period, in time to extend the yielding.
+/// How long a process yields, in validity periods. A dial's result expires after one period, and the next request for a replacement
+/// then dials again. If the twin still runs, that dial extends the yielding before it ends.
 const YIELD_PERIODS: u32 = 3;
 
 /// This process's evidence of a twin.
@@ -47,18 +49,18 @@ pub(crate) struct Twin {
     detected_at: Mutex<Option<Instant>>,
     /// The number of dials that have reached the twin.
     times_reached: AtomicU64,
-    /// `None` if this process has never yielded.
-    yields: watch::Sender<Option<Yielding>>,
-    /// The latest dial of each address.
+    /// The latest time span in which this process yields, which may have ended. `None` if this process has never yielded.
+    yielding: watch::Sender<Option<Yielding>>,
+    /// The latest dial to each address.
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
     /// Limits the rate of the warning about a twin.
     warnings: Throttle,
 }
 
-/// A period in which this process closes and refuses all connections.
+/// A time span in which this process closes and refuses all connections.
 #[derive(Clone, Copy)]
 struct Yielding {
-    /// This node's id, for the error.
+    /// This node's id, for `Error::Duplicate`.
     node: NodeId,
     until: Instant,
 }
@@ -77,9 +79,10 @@ enum Dial {
 /// The process that a dial has reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reached {
+    /// The dialling process.
     Itself,
     /// Another process with this node's id.
-    Twin,
+    ItsTwin,
     /// No process, or one with another id.
     Neither,
 }
@@ -101,7 +104,7 @@ impl Twin {
 
     /// Fails while this process yields to the real member.
     pub(crate) fn check(&self) -> Result<(), Error> {
-        match *self.yields.borrow() {
+        match *self.yielding.borrow() {
             Some(Yielding { node, until }) if Instant::now() < until => Err(Error::Duplicate(node)),
             Some(_) | None => Ok(()),
         }
@@ -109,7 +112,7 @@ impl Twin {
 
     /// Waits until this process yields, and returns the error of [`Self::check`].
     pub(crate) async fn yielded(&self) -> Error {
-        let mut changes = self.yields.subscribe();
+        let mut changes = self.yielding.subscribe();
         loop {
             if let Err(error) = self.check() {
                 return error;
@@ -133,7 +136,7 @@ pub(crate) fn was_detected_recently(common: &Common) -> bool {
     is_recent(common, *common.admission.twin.detected_at.lock())
 }
 
-/// Whether a recent dial of `address`, the member's recorded address, has ruled out a twin. If there is no recent result, starts a
+/// Whether a recent dial to `address`, the member's recorded address, has ruled out a twin. If there is no recent result, starts a
 /// dial and returns false, and the caller asks again later. `is_join_requested` says that the operator has requested the join.
 pub(crate) fn is_ruled_out(
     common: &Arc<Common>,
@@ -141,8 +144,8 @@ pub(crate) fn is_ruled_out(
     address: &PeerAddress,
     is_join_requested: bool,
 ) -> bool {
-    let twin = &common.admission.twin;
-    let mut dials = twin.dials.lock();
+    let evidence = &common.admission.twin;
+    let mut dials = evidence.dials.lock();
     match dials.get_mut(address) {
         Some(Dial::Running) => return false,
         Some(Dial::Ended {
@@ -152,12 +155,13 @@ pub(crate) fn is_ruled_out(
             first_used.get_or_insert_with(Instant::now);
             let dial_permits = match reached {
                 Reached::Itself => true,
-                Reached::Twin => false,
-                Reached::Neither => is_join_requested || twin.detected_at.lock().is_none(),
+                Reached::ItsTwin => false,
+                // A twin that was detected at any time may be the member, which is only restarting. The operator can overrule that.
+                Reached::Neither => is_join_requested || evidence.detected_at.lock().is_none(),
             };
             return dial_permits && !was_detected_recently(common);
         }
-        Some(Dial::Ended { .. }) | None => {}
+        Some(Dial::Ended { .. }) | None => {} // the result has expired, or there is none
     }
     dials.insert(address.clone(), Dial::Running);
     drop(dials);
@@ -167,27 +171,32 @@ pub(crate) fn is_ruled_out(
 
 /// Dials `address`, and records which process listens there. This process yields if that is its twin.
 async fn dial(common: Arc<Common>, address: PeerAddress) {
-    let twin = &common.admission.twin;
-    let times_reached_before = twin.times_reached.load(Ordering::Relaxed);
-    let dial = handshake::connect_to_any(&common, &address);
+    let evidence = &common.admission.twin;
+    let times_reached_before = evidence.times_reached.load(Ordering::Relaxed);
+    let connecting = handshake::connect_to_any(&common, &address);
+    let outcome = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
     // The handshake fails with `Duplicate` both if it reaches this process and if it reaches a twin. Only in the second case does it
     // call `on_twin_reached`, which raises `times_reached`.
-    let reached = match tokio::time::timeout(common.config.handshake_timeout, dial).await {
-        _ if twin.times_reached.load(Ordering::Relaxed) > times_reached_before => Reached::Twin,
+    let has_reached_twin = evidence.times_reached.load(Ordering::Relaxed) > times_reached_before;
+    let reached = match outcome {
+        _ if has_reached_twin => Reached::ItsTwin,
         Ok(Err(Error::Duplicate(_))) => Reached::Itself,
         Ok(_) | Err(_) => Reached::Neither,
     };
-    if reached == Reached::Twin {
+    if reached == Reached::ItsTwin {
         let until = Instant::now() + YIELD_PERIODS * validity_period(&common);
         let node = common.config.node;
-        twin.yields.send_replace(Some(Yielding { node, until }));
+        evidence
+            .yielding
+            .send_replace(Some(Yielding { node, until }));
     } else if reached == Reached::Neither
-        && twin.detected_at.lock().is_some()
+        && evidence.detected_at.lock().is_some()
         && !was_detected_recently(&common)
     {
+        // A twin was detected earlier, but is now silent. Only the operator's request can unblock the replacement (`is_ruled_out`).
         tracing::warn!(%address, "the member at this address may only be restarting: call Join to replace it");
     }
-    twin.dials.lock().insert(
+    evidence.dials.lock().insert(
         address,
         Dial::Ended {
             reached,

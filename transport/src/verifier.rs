@@ -12,12 +12,14 @@
 //! issuer's signature is verified over the original bytes. All other checks are the usual ones: path, validity, usage, names and
 //! revocation.
 //!
-//! `webpki` ignores the `pathLenConstraint` and the revocation of a trust anchor, so [`Authorities`] enforces both.
+//! A trusted CA is called a *trust anchor*, or an *authority*. `webpki` ignores an anchor's `pathLenConstraint` and its revocation, so
+//! [`Authorities`] enforces both.
 //!
-//! A chain therefore passes one or both of two checks:
+//! Two checks exist. At least one of them runs, and a chain must pass each one that runs:
 //!
 //! 1. The *standard check* is the verifier of `rustls`. It is skipped for a leaf that must be normalised.
-//! 2. The *extended check* calls `webpki` directly, and adds the rules above. It runs only if one of them can apply.
+//! 2. The *extended check* calls `webpki` directly, with the normalised leaf and the two rules for anchors. It runs only if the leaf
+//!    was normalised, the chain has intermediate certificates, or an anchor is revoked.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -88,6 +90,7 @@ pub(crate) fn algorithms() -> WebPkiSupportedAlgorithms {
 /// The trusted CAs (trust anchors), each with its path length constraint and its revocation status.
 #[derive(Debug, Clone)]
 pub struct Authorities {
+    /// All trust anchors, including any trusted intermediate CAs.
     pub(crate) roots: Arc<RootCertStore>,
     /// One for each of `roots`, in the same order.
     details: Vec<AnchorDetails>,
@@ -98,18 +101,20 @@ pub struct Authorities {
 struct AnchorDetails {
     /// The maximum number of intermediate certificates below the CA, or `None` for no limit.
     max_intermediates: Option<usize>,
+    /// The issuer's name without its DER tag and length, which is the form that `webpki` uses for names.
     issuer: Vec<u8>,
     serial: Vec<u8>,
+    /// Set by `Authorities::with_revocations`.
     is_revoked: bool,
 }
 
 impl AnchorDetails {
     fn of(certificate: &[u8]) -> Option<Self> {
-        let parsed = X509Certificate::from_der(certificate).ok()?.1;
+        let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
         let constraints = parsed.basic_constraints().ok().flatten();
         Some(Self {
             max_intermediates: constraints
-                .and_then(|all| all.value.path_len_constraint?.try_into().ok()),
+                .and_then(|extension| extension.value.path_len_constraint?.try_into().ok()),
             issuer: contents(parsed.issuer().as_raw())?.to_vec(),
             serial: parsed.raw_serial().to_vec(),
             is_revoked: false,
@@ -123,7 +128,7 @@ impl AnchorDetails {
 }
 
 impl Authorities {
-    /// Skips certificates that cannot be parsed.
+    /// Trusts these certificates, except those that `webpki` cannot parse. An anchor whose details cannot be read has no constraints.
     pub(crate) fn new(certificates: Vec<CertificateDer<'_>>) -> Self {
         let (mut roots, mut details) = (RootCertStore::empty(), Vec::new());
         for certificate in certificates {
@@ -145,14 +150,15 @@ impl Authorities {
     /// A CA file may hold both a root and its intermediate, which are then both trust anchors. A path can end at the intermediate, and
     /// `webpki` would never notice that the root has revoked it.
     fn with_revocations(mut self, lists: &[CertRevocationList<'_>]) -> Self {
-        while let Some(revoked) = self.next_revoked(lists) {
+        while let Some(revoked) = self.next_to_mark_revoked(lists) {
             self.details[revoked].is_revoked = true;
         }
         self
     }
 
-    /// Returns the position of a CA that must be marked next: a list revokes it, or all its issuers are revoked.
-    fn next_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
+    /// Returns the position of an unmarked CA that a list revokes, or whose trusted issuers are all marked. A CA can have several
+    /// trusted issuers, because they are matched by name. A self-issued CA is never marked.
+    fn next_to_mark_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
         self.anchors().position(|(anchor, details)| {
             let mut issuers = self
                 .anchors()
@@ -160,24 +166,28 @@ impl Authorities {
                 .peekable();
             let are_issuers_revoked =
                 issuers.peek().is_some() && issuers.all(|(_, issuer)| issuer.is_revoked);
-            let is_root = *anchor.subject == details.issuer;
+            let is_self_issued = *anchor.subject == details.issuer;
             !details.is_revoked
-                && !is_root
+                && !is_self_issued
                 && (are_issuers_revoked || lists.iter().any(|list| details.is_revoked_by(list)))
         })
     }
 
     /// Checks that the path's trust anchor is not revoked, and that its path length constraint allows the path's intermediates.
     fn check_anchor(&self, path: &VerifiedPath<'_>) -> Result<(), webpki::Error> {
-        let length = path.intermediate_certificates().count();
+        let intermediates = path.intermediate_certificates().count();
         // Several trusted certificates can yield the same anchor. One that permits the path is enough.
         let mut unrevoked = self
             .anchors()
-            .filter(|(root, details)| *root == path.anchor() && !details.is_revoked)
+            .filter(|(anchor, details)| *anchor == path.anchor() && !details.is_revoked)
             .peekable();
         unrevoked.peek().ok_or(webpki::Error::CertRevoked)?;
         unrevoked
-            .any(|(_, details)| details.max_intermediates.is_none_or(|max| length <= max))
+            .any(|(_, details)| {
+                details
+                    .max_intermediates
+                    .is_none_or(|max| intermediates <= max)
+            })
             .then_some(())
             .ok_or(webpki::Error::PathLenConstraintViolated)
     }
@@ -188,6 +198,7 @@ pub(crate) fn client_verifiers(
     authorities: &Authorities,
     lists: Vec<CertificateRevocationListDer<'static>>,
 ) -> Result<[Arc<dyn ClientCertVerifier>; 2], Box<dyn Error + Send + Sync>> {
+    // The extended check needs its own parsed copy of the lists. An error in it is returned only after those of the builder.
     let parsed = lists
         .iter()
         .map(|list| OwnedCertRevocationList::from_der(list));
@@ -323,17 +334,20 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
+        // This parser rejects X.509 version 1, so only clients can use such a leaf.
         let (parsed, authorities) = (ParsedCertificate::try_from(leaf)?, &self.authorities);
-        let (roots, all) = (&authorities.roots, algorithms().all);
-        let standard =
-            || verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all);
+        let (roots, supported) = (&authorities.roots, algorithms().all);
+        let standard = || {
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, supported)
+        };
         if let Verdict::NeedsExtendedCheck(leaf) =
             run_standard_check(standard, leaf, intermediates, authorities)?
         {
+            let no_revocation_lists = &[];
             leaf.run_extended_check(
                 intermediates,
                 authorities,
-                &[],
+                no_revocation_lists,
                 KeyUsage::server_auth(),
                 now,
             )?;
@@ -355,7 +369,7 @@ fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
     Normalised::of(leaf).map_or_else(|| leaf.clone(), |leaf| leaf.certificate)
 }
 
-/// The result of a standard check that has not rejected the chain.
+/// The result of `run_standard_check` for a chain that it has not rejected.
 enum Verdict {
     /// The chain is fully verified.
     Verified,
@@ -379,8 +393,8 @@ fn run_standard_check(
         return Ok(Verdict::NeedsExtendedCheck(normalised));
     }
     standard()?;
-    let has_revoked = authorities.details.iter().any(|details| details.is_revoked);
-    Ok(if has_revoked || !intermediates.is_empty() {
+    let has_revoked_anchor = authorities.details.iter().any(|details| details.is_revoked);
+    Ok(if has_revoked_anchor || !intermediates.is_empty() {
         Verdict::NeedsExtendedCheck(Normalised::unchanged(leaf))
     } else {
         Verdict::Verified
@@ -418,17 +432,20 @@ impl Normalised {
         let original_body = parsed.tbs_certificate.as_ref();
         let changed_body = if parsed.version() == X509Version::V1 && parsed.extensions().is_empty()
         {
+            // A version 1 body omits the `version` field, which is the first field of a version 3 body.
             sequence(&[VERSION_3, contents(original_body)?])
         } else {
             let constraints = parsed.get_extension_unique(&OID_X509_EXT_BASIC_CONSTRAINTS);
-            // The pattern is the DER of `BasicConstraints`: a sequence that starts with a boolean (tag 1, length 1) that is true.
+            // The pattern is the DER of `BasicConstraints` with `CA:TRUE`: a sequence (tag, length) that starts with a boolean (tag 1,
+            // length 1, and 0xff for true). Any other leaf needs no change.
             let [SEQUENCE, _, 1, 1, is_ca @ 0xff, ..] = constraints.ok()??.value else {
                 return None;
             };
             // Set that boolean to false in a copy. `is_ca` points into `original_body`, so the two addresses give its offset.
-            let at = std::ptr::from_ref(is_ca).addr();
+            let is_ca_address = std::ptr::from_ref(is_ca).addr();
+            let is_ca_offset = is_ca_address.checked_sub(original_body.as_ptr().addr())?;
             let mut changed_body = original_body.to_vec();
-            *changed_body.get_mut(at.checked_sub(original_body.as_ptr().addr())?)? = 0;
+            *changed_body.get_mut(is_ca_offset)? = 0;
             changed_body
         };
         // The signature's algorithm and value follow the body.
@@ -479,6 +496,7 @@ impl Normalised {
             )
             .map(drop)
         });
+        // The common errors are mapped to their `rustls` variants, as the standard check would report them.
         verified.map_err(|error| match error {
             webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
             webpki::Error::CertRevoked => CertificateError::Revoked.into(),
@@ -493,8 +511,8 @@ impl Normalised {
 
 /// Wraps a signature algorithm. When `webpki` passes the leaf's changed body, the signature is verified over the original body instead.
 ///
-/// A peer could send the changed leaf as an intermediate certificate too, and its signature would then pass. That gains nothing,
-/// because a normalised certificate is never a CA.
+/// The substitution applies to every certificate with that body. A peer could thus send the normalised copy as an intermediate
+/// certificate, and its signature would pass too. That gains nothing, because a normalised certificate is never a CA.
 #[derive(Debug)]
 struct OriginalBytesAlgorithm<'a> {
     standard: &'static dyn SignatureVerificationAlgorithm,
@@ -539,6 +557,7 @@ fn sequence(parts: &[&[u8]]) -> Vec<u8> {
     let contents = parts.concat();
     let length = contents.len().to_be_bytes();
     let mut length: Vec<u8> = length.into_iter().skip_while(|byte| *byte == 0).collect();
+    // A length of 0x80 or more needs the long form: a first byte of 0x80 + n, followed by the n length bytes.
     if contents.len() >= 0x80 {
         length.insert(0, 0x80 | length.len().to_le_bytes()[0]);
     }
