@@ -42,7 +42,7 @@ impl Planner {
 
     /// Returns the groups of a node that may be moved for balance or disk space. This excludes a group that must not move (`hold`),
     /// is already moving, has voters chosen by the operator (`destination`), or stores the cluster's metadata (`is_essential`).
-    /// All voters must be up, stay in the cluster, and be in the node's cell.
+    /// Each voter of a movable group is up, is not leaving the cluster, and is in the node's cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
         let is_usable = |voter: &Host| {
@@ -62,11 +62,11 @@ impl Planner {
         movable.map(|(id, group)| (id, group.bytes)).collect()
     }
 
-    /// Starts moves that even out the replica counts. Returns whether no further move could improve them.
+    /// Starts moves that even out the replica counts. Returns `true` if it finds no such move, neither one that starts nor one that waits.
     fn balance_replicas(&mut self, nodes: &[u32], round: &mut Round) -> bool {
         let shares = Shares::new(self, nodes, Measure::Replicas);
         let mut groups_by_node = FxHashMap::<u32, Groups>::default();
-        // The pairs of nodes between which no group may move.
+        // The (source, target) pairs for which the source has no group that may move to the target.
         let mut exhausted_pairs = FxHashSet::default();
         // The targets that are at their limit of concurrent moves, and the sources that wait for those targets.
         let (mut busy_targets, mut waiting_sources) = (FxHashSet::default(), FxHashSet::default());
@@ -79,10 +79,10 @@ impl Planner {
                 // `2 * (replicas - 0.5) / weight` at the source.
                 let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
-                // A source that waits for a busy target keeps its surplus replicas for that target. Meanwhile it gives replicas only to
-                // uneven nodes.
-                let is_saved_for_busy_target = waiting_sources.contains(&from)
-                    && !target.is_uneven[Measure::Replicas as usize];
+                // The emptiest targets come first. If one of them was busy, the source saves its surplus replicas for a later round. It
+                // gives them to another target only if that target is uneven too.
+                let is_target_uneven = target.is_uneven[Measure::Replicas as usize];
+                let is_saved_for_busy_target = waiting_sources.contains(&from) && !is_target_uneven;
                 let zones_allow_move =
                     source.zone == target.zone || shares.may_move_between_zones(source, target);
                 if !improves_balance
@@ -96,6 +96,7 @@ impl Planner {
                     waiting_sources.insert(from);
                     continue;
                 }
+                // A group's size does not matter here, so a constant sort key gives a pseudo-random order.
                 let source_groups = groups_by_node
                     .entry(from)
                     .or_insert_with(|| self.sorted_groups(from, |_| 0));
@@ -148,7 +149,7 @@ impl Planner {
     }
 
     /// Chooses two groups to exchange, and returns the larger first. The smaller is the smallest group of `to`. The larger is the
-    /// largest group of `from` that narrows the gap between the nodes by enough to justify copying both groups.
+    /// largest group of `from` that does not overshoot the balance. The lists in `groups_by_node` are sorted by ascending size.
     fn choose_exchange(
         &self,
         from: u32,
@@ -177,8 +178,8 @@ impl Planner {
             .then_some((large, small))
     }
 
-    /// Returns the (source, target) pairs in which the source is above its share or the target is below its share. The emptiest
-    /// target comes first, paired with the fullest source. Also updates each node's `is_uneven`.
+    /// Updates each node's `is_uneven`, and returns the (source, target) pairs that need a move. In such a pair, the source is too far
+    /// above its share, or the target is too far below its share. The emptiest target comes first, paired with the fullest source.
     fn uneven_pairs(&mut self, nodes: &[u32], shares: &Shares) -> Vec<(u32, u32)> {
         let measure = shares.measure;
         let mut node_loads = Vec::new();
@@ -190,7 +191,7 @@ impl Planner {
             else {
                 continue;
             };
-            let (load, share) = (measure.of(host), shares.of(host));
+            let (load, share) = (measure.load_of(host), shares.share_of(host));
             let is_uneven = &mut host.is_uneven[measure as usize];
             // Hysteresis: balancing starts at a larger deviation than the one at which it ends.
             let tolerance = if *is_uneven {
@@ -198,7 +199,8 @@ impl Planner {
             } else {
                 BALANCE_START
             };
-            *is_uneven = (load - share).abs() > (share * tolerance).max(measure.min_imbalance());
+            *is_uneven =
+                (load - share).abs() > (share * tolerance).max(measure.tolerated_imbalance());
             node_loads.push(NodeLoad {
                 node: *node,
                 load_per_weight: load / host.weight,
@@ -223,12 +225,13 @@ impl Planner {
     /// Returns a node's movable groups, sorted by `sort_key(bytes)`. Ties are broken pseudo-randomly, so a constant key shuffles them.
     fn sorted_groups(&self, node: u32, sort_key: fn(u64) -> u64) -> Groups {
         let mut groups = self.movable_groups(node);
+        // `!node` gives another hash than the one that broke ties when these groups were placed on `node`.
         groups.sort_unstable_by_key(|(id, bytes)| (sort_key(*bytes), tie_breaker(*id, !node)));
         groups
     }
 
     /// Whether the group may move from `from` to `to`. The move must keep the group's spread over zones, and `to` must have ample
-    /// disk space. The group's leader must be able to send two more snapshots, because an exchange starts two moves.
+    /// disk space. The group's leader must be able to send two more snapshots, because it may lead both groups of an exchange.
     fn may_move(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()

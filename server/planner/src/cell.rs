@@ -6,9 +6,9 @@
 //! A node does not count towards a mass failure if it is empty, in maintenance or retired. It also does not count if an operator
 //! has confirmed its failure, or if a newer node has taken its address.
 //!
-//! A `Host` is the planner's record of a node. Its field `voters` is the number of replicas that the node has now, and `replicas` is the
-//! number after the current moves. A node's `wish` is the state that the operator has requested for it. A node is *staying* if it
-//! keeps its replicas: it is in maintenance, or it is active and not dead. A *round* is one run of the planner.
+//! A `Host` is the planner's record of a node. A node's `wish` is the state that the operator has requested for it. A node is
+//! *departing* if the planner moves its replicas elsewhere, because it is leaving, retired, or dead and not in maintenance. Any other
+//! node is *staying*. A *round* is one run of the planner.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ impl Planner {
     /// The first rule that applies decides:
     ///
     /// 1. A node that replaces a `predecessor` (an earlier node at its address) gets that node's cell, even if the cell is full.
-    /// 2. The node joins a cell in which it can succeed a dead or leaving node.
+    /// 2. The node joins a cell in which it can take the place of a departing node.
     /// 3. The node joins the first cell in which its zone has fewer nodes than the zone's quota. A cluster with only one cell fills that
     ///    cell regardless of the quota.
     /// 4. The node gets an unused cell id.
@@ -34,6 +34,7 @@ impl Planner {
         if let Some(cell) = predecessor.and_then(|node| self.hosts.get(&node)?.cell()) {
             return cell;
         }
+        // In a cluster without zones, all nodes have the empty zone name. That one zone may fill a whole cell.
         let is_unzoned = zone.is_empty() && self.zone_count <= 1;
         let zone_quota = if is_unzoned {
             CELL_NODES
@@ -44,16 +45,19 @@ impl Planner {
         let ranked = cells_with_space.filter_map(|(id, cell)| {
             let hosts = || self.hosts_of(cell).map(|(_, host)| host);
             let departing = || hosts().filter(|host| !host.is_staying());
-            let zone_peers = hosts()
+            let staying_in_zone = hosts()
                 .filter(|host| host.is_staying() && host.node.zone == zone)
                 .count();
-            // The reasons to choose this cell, the strongest first. A departing node that still has replicas needs a successor most.
+            let is_below_quota = staying_in_zone < zone_quota;
+            // The reasons to choose this cell, the strongest first.
             let preferences = [
-                departing().any(|host| host.voters > 0 && host.node.zone == zone),
-                departing().any(|host| host.voters > 0),
+                // Rule 2. A departing node that still has replicas needs a successor most, preferably one in its own zone.
+                departing().any(|host| host.current_replicas > 0 && host.node.zone == zone),
+                departing().any(|host| host.current_replicas > 0),
                 departing().any(|host| host.node.zone == zone),
-                zone_peers < zone_quota && departing().next().is_some(),
-                zone_peers < zone_quota || self.cells.len() == 1,
+                is_below_quota && departing().next().is_some(),
+                // Rule 3.
+                is_below_quota || self.cells.len() == 1,
             ];
             let rank = preferences.iter().position(|is_met| *is_met)?;
             Some((rank, *id))
@@ -113,7 +117,8 @@ impl Planner {
             .hosts_of(&cell)
             .map(|(_, host)| host.node.capacity_bytes)
             .filter(|bytes| *bytes > 0);
-        // A node whose capacity is unknown (zero) gets the mean of the known capacities as its weight.
+        // A node whose capacity is unknown (zero) gets the mean of the known capacities as its weight. If no capacity is known, each
+        // node gets the weight 1.
         let known_count = capacities.clone().count().max(1);
         let mean_capacity =
             capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known_count as f64;
@@ -151,13 +156,13 @@ impl Planner {
         let cell = &self.cells[&id];
         // `Health` is ordered by severity: a node is first `Late`, then `Silent`, and finally `Dead`.
         let is_mass_failure = |min_severity| {
-            let failed = self.hosts_of(cell).filter(|(_, host)| {
+            let failed_nodes = self.hosts_of(cell).filter(|(_, host)| {
                 let is_expected_down = host.node.is_confirmed_down
                     || matches!(host.node.wish, Wish::Maintenance | Wish::Retired);
-                host.node.health >= min_severity && host.voters > 0 && !is_expected_down
+                host.node.health >= min_severity && host.current_replicas > 0 && !is_expected_down
             });
-            let failed = failed.count();
-            failed >= 2 && failed * 4 > cell.size
+            let failed_count = failed_nodes.count();
+            failed_count >= 2 && failed_count * 4 > cell.size
         };
         let guard = if is_mass_failure(Health::Silent) {
             Guard::Tripped
@@ -182,7 +187,7 @@ pub(crate) struct Cell {
     pub size: usize,
     /// The number of replicas that the cell's nodes will have after the current moves.
     pub replicas: usize,
-    /// The total weight (disk capacity) of the nodes that are neither dead nor leaving.
+    /// The total weight (disk capacity) of the staying nodes.
     pub weight: f64,
     /// For each zone, the number of nodes that may take a replica. Zones without such a node are omitted.
     pub receivers_by_zone: Vec<usize>,

@@ -6,7 +6,7 @@
 //! group, may use any cell and needs no slot.
 //!
 //! A `Host` is the planner's record of a node. A disk's *fill* is its used fraction. `FreeSpace` rates a disk, from worst to best, as
-//! `None`, `Reserve` (only for urgent moves), `Tight` (not for balancing) or `Ample`.
+//! `None`, `LastResort` (only for urgent moves), `Tight` (not for balancing) or `Ample`.
 
 use std::cmp::Ordering;
 
@@ -64,7 +64,8 @@ impl Planner {
         })
     }
 
-    /// Returns the best target node, or the reason why there is none. The `reserved` nodes are kept for more urgent moves.
+    /// Returns the best target node, or the reason why there is none. The `reserved` nodes count as busy, because more urgent moves are
+    /// waiting for them.
     pub(crate) fn choose(
         &self,
         id: u32,
@@ -76,7 +77,7 @@ impl Planner {
         // number of voters. An urgent move accepts a fuller disk than other moves.
         let is_urgent = search.reason <= Reason::Resize;
         let min_space = if is_urgent {
-            FreeSpace::Reserve
+            FreeSpace::LastResort
         } else {
             FreeSpace::Tight
         };
@@ -97,8 +98,10 @@ impl Planner {
         if group.is_essential {
             return Choice::Node(best.node);
         }
+        // A voter that is being healed is dead or has failed, so it cannot be the leader that sends the snapshot.
         let lost_voter = search.from.filter(|_| search.reason == Reason::Heal);
-        if self.sending_slots(id, group, lost_voter) == 0 {
+        let is_leader_busy = self.sending_slots(id, group, lost_voter) == 0;
+        if is_leader_busy {
             return Choice::Busy(None);
         }
         // If the best node is busy, another node may take its place. That node must have the same `rank`: the group waits rather than
@@ -117,7 +120,10 @@ impl Planner {
             })
     }
 
-    /// Returns how many more snapshots the group's leader may send. The planner assumes that `lost_voter` is not the leader.
+    /// Returns how many more snapshots the group's leader may send.
+    ///
+    /// The planner does not know the actual leader. It assumes the voter that should lead, or the next voter if that one is
+    /// `lost_voter`. If the assumed leader is down, another voter sends the snapshot, so all slots count as free.
     pub(crate) fn sending_slots(&self, id: u32, group: &Group, lost_voter: Option<u32>) -> usize {
         let leader = leader(id, group, lost_voter).map(|leader| &self.hosts[&leader]);
         SENDING_MOVES.saturating_sub(
@@ -163,7 +169,8 @@ impl Planner {
 }
 
 impl Host {
-    /// Whether the limits on concurrent moves admit one more move of this size to the node.
+    /// Whether the limits on concurrent moves admit one more move of this size to the node. A node that receives nothing admits a move
+    /// of any size, because a group above `RECEIVING_BYTES` could otherwise never move.
     pub fn has_slot(&self, bytes: u64) -> bool {
         let fits = self.receiving_bytes + i128::from(bytes) <= i128::from(RECEIVING_BYTES);
         self.receiving == 0 || (self.receiving < RECEIVING_MOVES && fits)
@@ -186,7 +193,7 @@ pub(crate) struct Search<'a> {
 pub(crate) enum Choice {
     /// This node can take the replica now.
     Node(u32),
-    /// The move waits for a free slot at this target node, or at the group's leader if `None`.
+    /// The move waits for a free slot. `Some` names the busy target node, and `None` means that the group's leader is busy.
     Busy(Option<u32>),
     /// All suitable nodes lack disk space.
     NoSpace,
@@ -204,7 +211,7 @@ pub(crate) struct Offer {
     pub free_space: FreeSpace,
     /// The number of other voters in the node's zone.
     pub zone_peers: usize,
-    /// The node's replicas per byte of capacity.
+    /// The node's replicas per byte of capacity, with a little `jitter`.
     relative_load: f64,
     tie_breaker: u64,
 }
@@ -215,7 +222,7 @@ impl Offer {
     fn rank(&self) -> (bool, bool, usize, bool) {
         (
             self.has_failed,
-            self.free_space == FreeSpace::Reserve,
+            self.free_space == FreeSpace::LastResort,
             self.zone_peers,
             self.free_space == FreeSpace::Tight,
         )

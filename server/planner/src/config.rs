@@ -25,7 +25,7 @@ pub(crate) const EQUALLY_FULL: f64 = 0.02;
 /// If a node's replicas take less than this fraction of its disk, they are not the reason why the disk is full.
 pub(crate) const NEGLIGIBLE_FILL: f64 = 0.01;
 /// The minimum free space that a move leaves on a disk above [`MAX_FILL`].
-pub(crate) const RESERVE_BYTES: f64 = (1u64 << 30) as f64;
+pub(crate) const MIN_FREE_BYTES: f64 = (1u64 << 30) as f64;
 /// A change in a disk's used bytes is ignored up to this size, or up to a thousandth of the disk if that is less.
 pub(crate) const DISK_NOISE_BYTES: u64 = 128 << 20;
 

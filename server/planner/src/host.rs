@@ -22,8 +22,8 @@ pub(crate) struct Host {
     /// The groups that refer to this node as a voter, in a move, or as a requested destination.
     pub groups: FxHashSet<u32>,
     /// The number of groups in which the node is a voter now.
-    pub voters: usize,
-    /// The number of groups in which the node will be a voter after the current moves.
+    pub current_replicas: usize,
+    /// The number of groups in which the node will be a voter after the moves in progress. The planner compares loads by this number.
     pub replicas: usize,
     /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 instead counts the replicas
     /// that balancing does not divide among the zones, such as those that the operator has placed.
@@ -54,6 +54,7 @@ impl Host {
                 ..Node::default()
             },
             zone: NO_ZONE,
+            // Loads are divided by the weight, so it must not be 0.
             weight: 1.0,
             ..Self::default()
         }
@@ -79,7 +80,7 @@ impl Host {
         self.node.health == Health::Up && self.node.wish == Wish::Active
     }
 
-    /// Whether the node's replicas must be replaced.
+    /// Whether the node's replicas count as lost, and must be replaced. A node in maintenance is expected to return, even if it is dead.
     pub fn needs_replacement(&self) -> bool {
         match self.node.wish {
             Wish::Retired => true,
@@ -93,7 +94,8 @@ impl Host {
         matches!(self.node.wish, Wish::Active | Wish::Maintenance)
     }
 
-    /// Whether the node keeps its replicas: it is meant to stay, and needs no replacement. It may be temporarily down.
+    /// Whether the node is expected to remain in the cluster with its replicas. It is either in maintenance, or active and not dead.
+    /// Unlike `is_meant_to_stay`, this excludes an active node that has died. A staying node may be temporarily down.
     pub fn is_staying(&self) -> bool {
         self.is_meant_to_stay() && !self.needs_replacement()
     }

@@ -18,14 +18,16 @@ impl Planner {
         let old_used_bytes = host.node.used_bytes;
         let new_used_bytes = std::mem::replace(&mut node.used_bytes, old_used_bytes);
         if host.is_known() && host.node == node {
-            let noise = DISK_NOISE_BYTES.min(node.capacity_bytes / 1000);
-            if node.capacity_bytes > 0 && new_used_bytes.abs_diff(old_used_bytes) > noise {
+            let is_capacity_known = node.capacity_bytes > 0;
+            let max_ignored_change = DISK_NOISE_BYTES.min(node.capacity_bytes / 1000);
+            if is_capacity_known && new_used_bytes.abs_diff(old_used_bytes) > max_ignored_change {
                 host.node.used_bytes = new_used_bytes;
                 self.mark_load_changed(node.cell);
             }
             return;
         }
         let (old_cell, cell) = (host.cell(), node.cell);
+        // Zone names are numbered in the order of their first appearance.
         let next_zone = self.zones.len();
         host.zone = *self.zones.entry(node.zone.clone()).or_insert(next_zone);
         node.used_bytes = new_used_bytes;
@@ -46,7 +48,7 @@ impl Planner {
         self.count_zones();
     }
 
-    /// Whether a node keeps its replicas, although it may be temporarily down.
+    /// Whether a node is expected to remain in the cluster with its replicas. It is either in maintenance, or active and not dead.
     pub fn is_staying(&self, node: u32) -> bool {
         self.hosts.get(&node).is_some_and(Host::is_staying)
     }
@@ -66,6 +68,7 @@ impl Planner {
                 }),
             );
         };
+        // A requested undo stays pending while the caller still reports the same move.
         let is_undoing = old.is_undoing && old.group.moving == group.moving;
         // The comparison below must ignore the size, so `group` gets the old size for now.
         let old_bytes = old.group.bytes;
@@ -122,7 +125,8 @@ impl Planner {
         self.store_and_examine(id, None);
     }
 
-    /// Pauses or resumes the planner. A paused planner starts no move, but still undoes moves.
+    /// Pauses or resumes the planner. A paused planner still undoes moves. It starts only the moves that a restore from a backup
+    /// waits for.
     pub fn set_paused(&mut self, is_paused: bool) {
         if std::mem::replace(&mut self.is_paused, is_paused) != is_paused {
             self.rescan_all();
@@ -154,7 +158,7 @@ impl Planner {
             let host = &self.hosts[&node];
             let Some(cell) = host.cell() else { continue };
             // The cell's *guard* detects a mass failure, in which many nodes are down at once. A node that is down counts towards
-            // a mass failure only while it has voters, and their number may have changed.
+            // a mass failure only while it has replicas, and this group may have been its first or its last.
             if !host.is_live() {
                 self.refresh_guard(cell);
             }
@@ -185,7 +189,7 @@ impl Planner {
         let adjust_bytes =
             |value: &mut i128| *value += sign as i128 * i128::from(entry.group.bytes);
         let group = &entry.group;
-        let voter_count = entry.planned().count();
+        let voter_count = entry.planned_voters().count();
         let is_placed_by_operator =
             group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
         // Balancing does not divide the replicas of a *fixed* group among the zones. They count at index 0 of `replicas_by_size`.
@@ -206,9 +210,9 @@ impl Planner {
             }
             let is_voter = group.voters.contains(&node);
             if is_voter {
-                adjust_count(&mut host.voters);
+                adjust_count(&mut host.current_replicas);
             }
-            if entry.planned().any(|planned| planned == node) {
+            if entry.planned_voters().any(|planned| planned == node) {
                 adjust_count(&mut host.replicas);
                 adjust_count(&mut host.replicas_by_size[if is_fixed { 0 } else { voter_count }]);
                 adjust_bytes(&mut host.bytes);
@@ -216,6 +220,7 @@ impl Planner {
                     adjust_count(&mut cell.replicas);
                 }
             } else if is_voter {
+                // The group's move removes this voter.
                 adjust_bytes(&mut host.leaving_bytes);
             }
             if group.moving.is_some_and(|moving| moving.to == Some(node)) {
@@ -231,7 +236,8 @@ impl Planner {
         }
     }
 
-    /// Adjusts the used bytes of both disks after a finished move. The nodes' next reports replace this estimate.
+    /// Adds the group's size to the used bytes of each new voter, and subtracts it from each removed voter. It does nothing if the
+    /// voters are unchanged. The nodes' next reports replace this estimate.
     fn estimate_disk_use_after_move(&mut self, old_voters: &[u32], group: &Group) {
         for node in old_voters.iter().chain(&group.voters) {
             let Some(host) = self.hosts.get_mut(node) else {
@@ -246,14 +252,16 @@ impl Planner {
         }
     }
 
-    /// Recounts the zones. All groups are examined again when the cluster changes between one zone and several.
+    /// Recounts the zones. All groups are examined again when the cluster changes between one zone and several, because voters
+    /// are spread over zones only if there are several.
     fn count_zones(&mut self) {
         let hosts = self
             .hosts
             .values()
             .filter(|host| host.is_known() && host.node.wish != Wish::Retired);
         let count = hosts.map(|host| host.zone).collect::<BTreeSet<_>>().len();
-        if (std::mem::replace(&mut self.zone_count, count) > 1) != (count > 1) {
+        let old_count = std::mem::replace(&mut self.zone_count, count);
+        if (old_count > 1) != (count > 1) {
             self.rescan_all();
         }
     }
@@ -292,41 +300,40 @@ impl Entry {
             .chain(moving)
     }
 
-    /// Returns the voters that the group will have after its current move.
-    pub fn planned(&self) -> impl Iterator<Item = u32> {
+    /// Returns the voters that the group will have after its current move. A move that is being undone changes no voter.
+    pub fn planned_voters(&self) -> impl Iterator<Item = u32> {
         let voters = &self.group.voters;
         let moving = self.group.moving.filter(|_| !self.is_undoing);
         let (from, to) = moving.map_or((None, None), |moving| (moving.from, moving.to));
-        let staying = voters
+        let remaining = voters
             .iter()
             .copied()
             .filter(move |voter| Some(*voter) != from);
-        staying.chain(to.filter(|to| !voters.contains(to)))
+        remaining.chain(to.filter(|to| !voters.contains(to)))
     }
 }
 
-/// Returns the node that probably sends the snapshot for the group's move. A dead or failed voter (`Reason::Heal`) cannot send it.
+/// Returns the node that probably sends the snapshot for the group's move, or `None` if no move adds a voter.
 fn sender(id: u32, group: &Group) -> Option<u32> {
     let moving = group.moving.filter(|moving| moving.to.is_some())?;
-    leader(
-        id,
-        group,
-        moving.from.filter(|_| moving.reason == Reason::Heal),
-    )
+    // A voter that is being healed is dead or has failed, so it cannot send the snapshot.
+    let lost_voter = moving.from.filter(|_| moving.reason == Reason::Heal);
+    leader(id, group, lost_voter)
 }
 
-/// Returns the group's preferred leader, or the next voter if the preferred one is `replaced_voter`.
+/// Returns the group's preferred leader, or the next voter if the preferred one is `lost_voter`.
 ///
 /// The preferred leader is the voter that should lead the group. Its position among the voters is the group's id modulo their number.
-pub(crate) fn leader(id: u32, group: &Group, replaced_voter: Option<u32>) -> Option<u32> {
+pub(crate) fn leader(id: u32, group: &Group, lost_voter: Option<u32>) -> Option<u32> {
     let count = group.voters.len();
     let mut voters = (0..count).map(|step| group.voters[(id as usize % count + step) % count]);
-    voters.find(|voter| Some(*voter) != replaced_voter)
+    voters.find(|voter| Some(*voter) != lost_voter)
 }
 
 /// Rounds a group's size down, so that small changes do not trigger a planning round. Sizes that round to the same value differ by
 /// less than 1 MiB, or by less than an eighth.
 fn size_class(bytes: u64) -> u64 {
+    // The result keeps the four highest significant bits, but no bit below 2^20 (1 MiB).
     let shift = bytes.checked_ilog2().unwrap_or(0).saturating_sub(3).max(20);
     bytes >> shift << shift
 }

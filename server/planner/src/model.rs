@@ -22,7 +22,8 @@ pub struct Node {
     pub wish: Wish,
     /// The node's observed health.
     pub health: Health,
-    /// Whether the operator has confirmed the node's failure, so that it does not count towards a mass failure.
+    /// Whether the node's failure is confirmed, by the operator or by a newer node at its address. Such a node does not count towards
+    /// a mass failure.
     pub is_confirmed_down: bool,
     /// An earlier node that had the same address. If that node is a voter of a group, this node may join the group only to replace
     /// it.
@@ -63,7 +64,7 @@ pub enum Health {
 /// The description of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Group {
-    /// The number of voters that the group should have.
+    /// The number of voters that the group should have, or 0 to keep the current number.
     pub wanted: usize,
     /// The group's current voters.
     pub voters: Vec<u32>,
@@ -72,7 +73,7 @@ pub struct Group {
     /// The voters that the operator has requested, or empty if there is no request. A group with a request is not moved for
     /// balance, zones or disk space.
     pub destination: Vec<u32>,
-    /// The size of the group's state.
+    /// The size of the group's state, or 0 if it is unknown.
     pub bytes: u64,
     /// The reason why the group must not move, if there is one.
     pub hold: Option<Hold>,
@@ -125,9 +126,10 @@ pub enum Reason {
 /// An action for the caller to carry out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Start a move of this group.
+    /// Start a move of the group with this id.
     Start(u32, Move),
-    /// Undo the move of this group. The move counts as in progress, and gets no second `Undo`, until `set_group` ends it.
+    /// Undo the move of the group with this id. The planner asks only once. The move counts as in progress until the caller passes
+    /// the group to `set_group` without it.
     Undo(u32),
 }
 

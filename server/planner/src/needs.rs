@@ -36,7 +36,7 @@ pub(crate) struct Need {
 }
 
 impl Need {
-    /// Whether a target node exists, or the move needs none.
+    /// Whether a target node exists, even a busy one, or the move needs none.
     pub fn has_node(&self) -> bool {
         !matches!(self.to, Some(Choice::NoNode | Choice::NoSpace))
     }
@@ -55,14 +55,17 @@ impl GroupCheck<'_> {
         finders.into_iter().filter_map(|find| find(self))
     }
 
-    /// Returns the voters that must be replaced. A failed replica on a live node is replaced only if another voter works, because
-    /// the failed replica may otherwise hold the last copy of the data.
+    /// Returns the voters that must be replaced: those on dead or retired nodes, and then the failed replicas on live nodes. A node in
+    /// maintenance keeps its replica in both cases.
+    ///
+    /// A failed replica is replaced only if another voter works, because it may otherwise hold the last copy of the data.
     pub fn voters_to_replace(&self) -> impl Iterator<Item = u32> {
         let has_failed = |voter| self.planner.has_failed(self.id, voter);
-        let has_working_voter = move || !self.voters(Host::is_live).all(has_failed);
-        let movable = self.voters(|host| host.is_live() && host.node.wish != Wish::Maintenance);
+        let has_working_voter = move || !self.voters_where(Host::is_live).all(has_failed);
+        let movable =
+            self.voters_where(|host| host.is_live() && host.node.wish != Wish::Maintenance);
         let failed = movable.filter(move |voter| has_failed(*voter) && has_working_voter());
-        self.voters(Host::needs_replacement).chain(failed)
+        self.voters_where(Host::needs_replacement).chain(failed)
     }
 
     /// Finds the move that replaces a dead or failed voter. A group with too many voters removes that voter without a replacement.
@@ -77,7 +80,7 @@ impl GroupCheck<'_> {
                     to: None,
                 };
             }
-            // The nodes that the operator has requested are tried first.
+            // The nodes that the operator has requested are tried first. Without a request, this search finds no node.
             let requested =
                 self.need_with_target(reason, from, &self.group.destination, ANY_ZONE_PEERS);
             if requested.has_node() {
@@ -88,7 +91,7 @@ impl GroupCheck<'_> {
         }))
     }
 
-    /// Finds the move that brings the group closer to its wanted number of voters.
+    /// Finds the move that brings the group closer to its wanted number of voters. `request` resizes a group that has a `destination`.
     fn resize(&self) -> Option<Need> {
         let (reason, group) = (Reason::Resize, self.group);
         let (voter_count, wanted_count) = (group.voters.len(), self.wanted_voter_count());
@@ -106,8 +109,8 @@ impl GroupCheck<'_> {
         if group.is_essential {
             // An essential group, such as the cluster's metadata group, grows only if it can reach an odd size. Four voters, for
             // example, tolerate no more failures than three, and have one more voter that can fail.
-            let next_odd = (voter_count + 1) | 1;
-            if next_odd > wanted_count {
+            let next_odd_count = (voter_count + 1) | 1;
+            if next_odd_count > wanted_count {
                 return None;
             }
             // Each offer describes one node that could receive a new replica.
@@ -115,7 +118,8 @@ impl GroupCheck<'_> {
             let nodes_with_space = offers
                 .filter(|offer| offer.free_space > FreeSpace::None)
                 .count();
-            if voter_count + nodes_with_space < next_odd {
+            if voter_count + nodes_with_space < next_odd_count {
+                // Too few nodes have space to reach the odd size. `NoSpace` reports the group as blocked, and adds no voter.
                 return Some(Need {
                     reason,
                     from: None,
@@ -133,6 +137,7 @@ impl GroupCheck<'_> {
         if destination.is_empty() || destination == voters {
             return None;
         }
+        // The *missing* nodes are requested but are not voters yet. The *extra* voters are not requested.
         let mut missing = destination
             .iter()
             .filter(|node| !voters.contains(node))
@@ -151,6 +156,7 @@ impl GroupCheck<'_> {
                 to: None,
             });
         }
+        // The whole request waits while any missing node cannot take a replica.
         if missing.any(|node| !self.planner.hosts[node].accepts_replicas()) {
             return Some(Need {
                 reason,
@@ -160,7 +166,10 @@ impl GroupCheck<'_> {
         }
         // A voter that is down is replaced first, because it blocks the move of any other voter.
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
-        let removal_candidates = std::iter::once(down.or(least_useful)).chain(extra().map(Some));
+        // Without an extra voter, the first choice is `None`, and the group grows.
+        let first_choice = down.or(least_useful);
+        // The other extra voters are fallbacks. A node at the address of a voter, for example, may replace only that voter.
+        let removal_candidates = std::iter::once(first_choice).chain(extra().map(Some));
         most_feasible(
             removal_candidates
                 .map(|from| self.need_with_target(reason, from, destination, ANY_ZONE_PEERS)),
@@ -190,6 +199,7 @@ impl GroupCheck<'_> {
         // A zone with a majority of the voters is a single point of failure. That need is returned even without a better node, so
         // that the group is reported as blocked.
         let zone_has_majority = (current_peers + 1) * 2 > group.voters.len();
+        // A node that is down counts as a better place too, unless it is leaving or retired.
         let can_improve = self
             .min_zone_peers(from, &nodes, Host::is_meant_to_stay)
             .is_some_and(|fewest_peers| fewest_peers < current_peers);
@@ -201,17 +211,17 @@ impl GroupCheck<'_> {
     /// Finds the move that takes a voter off a leaving node.
     fn drain(&self) -> Option<Need> {
         let mut leaving: Vec<_> = self
-            .voters(|host| host.node.wish == Wish::Leaving)
+            .voters_where(|host| host.node.wish == Wish::Leaving)
             .collect();
         // The voters that are down come first.
         leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
         most_feasible(leaving.into_iter().map(|from| {
-            // The spread over zones may get worse only if no remaining node could preserve it.
+            // The spread over zones may get worse only if no staying node (one that is neither lost nor leaving) could preserve it.
+            // The move therefore waits for such a node if it is temporarily down.
             let nodes = self.candidate_nodes();
-            let fewest = self
-                .min_zone_peers(from, &nodes, Host::is_staying)
-                .unwrap_or(0);
-            let max_zone_peers = fewest.max(self.planner.zone_peers(self.group, Some(from), from));
+            let fewest_peers = self.min_zone_peers(from, &nodes, Host::is_staying);
+            let current_peers = self.planner.zone_peers(self.group, Some(from), from);
+            let max_zone_peers = fewest_peers.unwrap_or(0).max(current_peers);
             self.need_with_target(Reason::Drain, Some(from), &nodes, max_zone_peers)
         }))
     }
@@ -264,8 +274,8 @@ impl GroupCheck<'_> {
             let zone_peers = self.planner.zone_peers(self.group, Some(*voter), *voter);
             // The bits of a non-negative float sort in the same order as its value.
             let relative_load = (host.replicas as f64 / host.weight).to_bits();
-            // The order of removal: a node that is dead or leaving, the most crowded zone, a node that is not in maintenance, and
-            // the highest load.
+            // The lowest key is removed, and `false` sorts first. The criteria are, in order: a node that is dead or leaving, the most
+            // crowded zone, a node that is not in maintenance, and the highest load.
             (
                 host.is_staying(),
                 Reverse(zone_peers),
@@ -278,6 +288,7 @@ impl GroupCheck<'_> {
 
     /// Returns the number of voters that the group should have. The operator's request takes priority over `Group::wanted`.
     fn wanted_voter_count(&self) -> usize {
+        // A size of 0 means "not set". If neither size is set, the group keeps its current number of voters.
         let sizes = [self.group.destination.len(), self.group.wanted];
         sizes
             .into_iter()
@@ -291,7 +302,7 @@ impl GroupCheck<'_> {
     }
 
     /// Returns the voters whose nodes pass `test`.
-    pub fn voters(&self, test: fn(&Host) -> bool) -> impl Iterator<Item = u32> {
+    pub fn voters_where(&self, test: fn(&Host) -> bool) -> impl Iterator<Item = u32> {
         self.group
             .voters
             .iter()
@@ -302,5 +313,9 @@ impl GroupCheck<'_> {
 
 /// Returns the first need that has a target node, or else the first that lacks only disk space, or else the first of all.
 fn most_feasible(needs: impl Iterator<Item = Need>) -> Option<Need> {
-    needs.min_by_key(|need| (!need.has_node(), matches!(need.to, Some(Choice::NoNode))))
+    needs.min_by_key(|need| {
+        let lacks_target = !need.has_node();
+        let lacks_more_than_space = matches!(need.to, Some(Choice::NoNode));
+        (lacks_target, lacks_more_than_space)
+    })
 }

@@ -11,32 +11,33 @@ use crate::shares::spread_over_zones;
 use crate::{Group, Hold, PlaceError, Planner};
 
 impl Planner {
-    /// Chooses the voters of a new group, and adds the group to the planner, marked as being created ([`Hold::Creating`]).
+    /// Chooses `voters` nodes for a new group, and adds the group to the planner, marked as being created ([`Hold::Creating`]).
     ///
     /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest. A zone is a failure domain.
     pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
-        // The lowest rank wins: the fewest voters that share a zone, then the fewest replicas for the cell's capacity (`weight`). A
-        // little pseudo-random jitter keeps the cells from being chosen in a fixed cycle.
-        let rank = |(number, cell): (&u32, &'_ Cell)| {
-            let tie_breaker = tie_breaker(id, !*number);
-            let replicas =
-                cell.replicas + jitter(cell.replicas / voters.max(1), tie_breaker) * voters;
+        // The lowest rank wins: the fewest voters that share a zone, then the fewest replicas for the cell's capacity (`weight`).
+        let rank = |(cell_id, cell): (&u32, &'_ Cell)| {
+            // The inverted id gives a cell another hash than the node with the same id.
+            let tie_breaker = tie_breaker(id, !*cell_id);
+            // A few groups are added pseudo-randomly to the cell's load, so that the cells are not chosen in a fixed cycle.
+            let estimated_groups = cell.replicas / voters.max(1);
+            let replicas = cell.replicas + jitter(estimated_groups, tie_breaker) * voters;
             (
                 same_zone_pairs(&cell.receivers_by_zone, voters),
                 (replicas as f64 / cell.weight).to_bits(), // non-negative floats sort like their bits
                 tie_breaker,
-                *number,
+                *cell_id,
             )
         };
         let mut cells: Vec<_> = self.cells.iter().map(rank).collect();
         cells.sort_unstable();
         // The largest number of voters that any cell has provided so far.
         let mut usable = 0;
-        // The second pass (`Reserve`) accepts nearly full disks. It runs only if no cell can place the group without them.
-        for min_space in [FreeSpace::Tight, FreeSpace::Reserve] {
-            for (.., cell) in &cells {
+        // The first pass (`Tight`) avoids nearly full disks. The second pass accepts them, and runs only if the first finds no cell.
+        for min_space in [FreeSpace::Tight, FreeSpace::LastResort] {
+            for (.., cell_id) in &cells {
                 let group =
-                    self.pick_voters_with_fair_leader(id, voters, &self.cells[cell], min_space);
+                    self.pick_voters_with_fair_leader(id, voters, &self.cells[cell_id], min_space);
                 usable = usable.max(group.voters.len());
                 if usable == voters {
                     self.set_group(id, group);
@@ -59,14 +60,17 @@ impl Planner {
         cell: &Cell,
         min_space: FreeSpace,
     ) -> Group {
-        let leads: usize = self.hosts_of(cell).map(|(_, host)| host.leads).sum();
+        // `Host::leads` is the number of groups whose preferred leader is that node.
+        let total_leads: usize = self.hosts_of(cell).map(|(_, host)| host.leads).sum();
         let leader_is_within_share = |group: &Group| {
             let host = leader(id, group, None).map(|node| &self.hosts[&node]);
             host.is_none_or(|host| {
-                host.leads as f64 <= leads as f64 * host.weight / cell.weight * (1.0 + LEADER_SLACK)
+                let share = total_leads as f64 * host.weight / cell.weight;
+                host.leads as f64 <= share * (1.0 + LEADER_SLACK)
             })
         };
-        // Each attempt flips different high bits of the group id, and so breaks ties differently.
+        // Each attempt flips different high bits of the group id, and so breaks ties differently. Attempt 0 flips no bit. It is the
+        // fallback, and is accepted whatever its leader.
         let pick_voters =
             |attempt: u32| self.pick_voters(id ^ attempt.reverse_bits(), wanted, cell, min_space);
         (1..LEADER_ATTEMPTS)
@@ -75,7 +79,8 @@ impl Planner {
             .unwrap_or_else(|| pick_voters(0))
     }
 
-    /// Returns a new group with as many of the wanted voters as the cell can provide. `salt` breaks ties.
+    /// Returns a new group with as many of the wanted voters as the cell can provide. `salt` stands in for the group's id in the
+    /// hash that breaks ties.
     fn pick_voters(&self, salt: u32, wanted: usize, cell: &Cell, min_space: FreeSpace) -> Group {
         let mut group = Group {
             wanted,
@@ -100,7 +105,8 @@ impl Planner {
 
 /// Counts the pairs of voters that share a zone when a group is spread as well as possible.
 fn same_zone_pairs(nodes_by_zone: &[usize], voters: usize) -> usize {
-    // Each zone gets `per_zone` voters if it has enough nodes. Each remaining voter pairs with the `per_zone` voters of one zone.
+    // Each zone gets `per_zone` voters, or one on each node if it has fewer nodes. Each of the `remainder` voters then joins a zone with
+    // `per_zone` voters, and forms a pair with each of them.
     let (per_zone, remainder) = spread_over_zones(nodes_by_zone, voters);
     let pairs = |voters: usize| voters * voters.saturating_sub(1) / 2;
     nodes_by_zone

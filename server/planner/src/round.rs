@@ -21,7 +21,8 @@ pub(crate) struct Round {
     /// The target nodes that a move is waiting for. Less urgent moves avoid these nodes. Otherwise small moves could keep a node
     /// busy, and a large group's move to that node would never start.
     pub reserved: Vec<u32>,
-    /// The voters of the groups whose move waits because their leader is busy with other moves.
+    /// The voters of the groups whose move waits because their leader is busy with other moves. Their cells are not balanced in this
+    /// round, because balancing would compete for that leader's snapshots.
     voters_waiting_for_leader: FxHashSet<u32>,
 }
 
@@ -35,7 +36,8 @@ impl Round {
 }
 
 impl Planner {
-    /// Returns the steps that are due. The planner assumes that the caller executes them, until `set_group` reports another state.
+    /// Returns the steps that are due. The planner records each step as in progress. That record lasts until the caller describes the
+    /// group differently with `set_group`.
     pub fn round(&mut self) -> Vec<Step> {
         if !std::mem::take(&mut self.needs_round) {
             return Vec::new();
@@ -50,6 +52,7 @@ impl Planner {
         // the moves that start earlier count against the limits on concurrent moves.
         let mut groups_to_move = Vec::new();
         for id in changed {
+            // No target node is reserved yet.
             match self.verdict(id, &[]) {
                 Verdict::Start(Move { reason, .. })
                 | Verdict::WaitForLeader(reason)
@@ -140,8 +143,8 @@ impl Planner {
 
     /// Records the start of a move, and adds it to the round's steps.
     pub(crate) fn start(&mut self, id: u32, moving: Move, round: &mut Round) {
-        // An earlier failure on the target node does not apply to the new replica. A move without a target removes nothing here,
-        // because no node has the id 0.
+        // If an earlier replica of this group has failed on the target node, that failure is forgotten, because the node gets a new
+        // replica. For a move without a target, the id 0 stands for "no node", and matches no entry.
         self.failed.remove(&(id, moving.to.unwrap_or(0)));
 
         let group = Group {
@@ -158,7 +161,8 @@ impl Planner {
         round.steps.push(Step::Start(id, moving));
     }
 
-    /// Returns the queued groups, and all groups of the cells in which a node has changed. The result is ordered by id.
+    /// Returns the queued groups, and all groups of the *stale* cells. A cell becomes stale through a change that can affect any of
+    /// its groups, such as that of a node's health. The result is ordered by id.
     fn changed_groups(&self) -> Vec<u32> {
         let stale = self.cells.values().filter(|cell| cell.is_stale);
         let groups = stale
@@ -177,7 +181,7 @@ impl Planner {
         (
             !group.is_essential,
             reason,
-            self.live_voters(group),
+            self.live_voter_count(group),
             tie_breaker(id, 0),
             id,
         )
@@ -197,7 +201,7 @@ impl Planner {
             self.queued.insert(id);
         }
         match verdict {
-            // Nothing can be done in this round.
+            // A group that lacks disk space was queued above, so it is not added to `blocked_groups`.
             Verdict::Idle | Verdict::BlockedBySpace(_) => {}
             Verdict::WaitForLeader(_) => round
                 .voters_waiting_for_leader
@@ -223,6 +227,7 @@ impl Planner {
     fn relieve_and_balance(&mut self, cell_id: u32, round: &mut Round) {
         let cell = &self.cells[&cell_id];
         let nodes = cell.nodes.clone();
+        // This is a closure because `relieve` below may reserve further nodes.
         let has_waiting_move = |round: &Round| {
             nodes.iter().any(|node| {
                 round.reserved.contains(node) || round.voters_waiting_for_leader.contains(node)
@@ -248,7 +253,7 @@ impl Planner {
     fn finish(&mut self, id: u32) {
         let entry = &self.groups[&id];
         let group = Group {
-            voters: entry.planned().collect(),
+            voters: entry.planned_voters().collect(),
             moving: None,
             ..entry.group.clone()
         };

@@ -3,6 +3,8 @@
 //! A cell is a set of nodes that share groups. Its load is first divided among its zones (failure domains), and then among the
 //! nodes of each zone by weight. A node's weight is its disk capacity, and `Host` is the planner's record of a node.
 //!
+//! Only *staying* nodes have a share: those that are in maintenance, or active and not dead.
+//!
 //! Each group's voters should be spread evenly over the zones. That rule gives each zone a minimum and a maximum number of replicas.
 
 use std::collections::BTreeMap;
@@ -25,7 +27,7 @@ pub(crate) enum Measure {
 
 impl Measure {
     /// Returns a node's load in this measure.
-    pub fn of(self, host: &Host) -> f64 {
+    pub fn load_of(self, host: &Host) -> f64 {
         match self {
             Self::Replicas => host.replicas as f64,
             Self::Bytes => host.bytes as f64,
@@ -33,7 +35,7 @@ impl Measure {
     }
 
     /// Returns how far a node's load must be from its share to justify a move.
-    pub fn min_imbalance(self) -> f64 {
+    pub fn tolerated_imbalance(self) -> f64 {
         match self {
             Self::Replicas => TOLERATED_IMBALANCE_REPLICAS,
             Self::Bytes => TOLERATED_IMBALANCE_BYTES,
@@ -41,7 +43,7 @@ impl Measure {
     }
 }
 
-/// The totals of one zone's nodes in a cell. Only nodes that keep their replicas count.
+/// The totals of one zone's staying nodes in a cell.
 #[derive(Debug, Default)]
 struct Zone {
     nodes: usize,
@@ -73,8 +75,9 @@ impl Shares {
             let zone = zones.entry(host.zone).or_default();
             zone.nodes += 1;
             zone.weight += host.weight;
-            zone.load += measure.of(host);
-            // Index 0 counts the replicas that are not divided among the zones, such as those that the operator has placed.
+            zone.load += measure.load_of(host);
+            // Index 0 counts the replicas that must stay in their zone, such as those that the operator has placed. Both bounds
+            // start at that number.
             zone.min_replicas += host.replicas_by_size[0] as f64;
             zone.max_replicas = zone.min_replicas;
             // For bytes, this share is final. For replicas, `divide_by_weight` replaces it.
@@ -85,27 +88,28 @@ impl Shares {
             // The index into `replicas_by_size` is a group's number of voters.
             for voters in 1..=MAX_REDISTRIBUTED_VOTERS {
                 let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
-                shares.add_to_bounds(voters, replicas as f64 / voters as f64);
+                let group_count = replicas as f64 / voters as f64;
+                shares.add_to_bounds(voters, group_count);
             }
             shares.divide_by_weight();
         }
         shares
     }
 
-    /// Returns the share of a node that keeps its replicas.
-    pub fn of(&self, host: &Host) -> f64 {
+    /// Returns the share of a staying node.
+    pub fn share_of(&self, host: &Host) -> f64 {
         let zone = &self.zones[&host.zone];
         zone.share * host.weight / zone.weight
     }
 
-    /// Whether a replica may move from one node's zone to the other's. Each zone's minimum and maximum must differ. The source
-    /// node's load (`Measure::of`) must be above its share (`Shares::of`), and the target node's load below its share.
+    /// Whether a replica may move from one node's zone to the other's. A zone whose minimum equals its maximum has a fixed number of
+    /// replicas, so it can neither give nor take one. The source node must be above its share, and the target node below its share.
     pub fn may_move_between_zones(&self, from: &Host, to: &Host) -> bool {
         let (source, target) = (&self.zones[&from.zone], &self.zones[&to.zone]);
         source.min_replicas < source.max_replicas
             && target.min_replicas < target.max_replicas
-            && self.measure.of(from) > self.of(from)
-            && self.measure.of(to) < self.of(to)
+            && self.measure.load_of(from) > self.share_of(from)
+            && self.measure.load_of(to) < self.share_of(to)
     }
 
     /// Raises each zone's minimum and maximum by the replicas that it gets from `group_count` groups of `voters` voters.
@@ -114,6 +118,7 @@ impl Shares {
         let (per_zone, remainder) = spread_over_zones(&nodes, voters);
         for zone in self.zones.values_mut() {
             zone.min_replicas += group_count * zone.nodes.min(per_zone) as f64;
+            // Any zone with a spare node may get one of a group's leftover voters.
             zone.max_replicas +=
                 group_count * zone.nodes.min(per_zone + usize::from(remainder > 0)) as f64;
         }
@@ -148,14 +153,15 @@ impl Shares {
 /// nodes, and the number of voters that are left over.
 pub(crate) fn spread_over_zones(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
     let (mut per_zone, mut remainder) = (0, voters);
+    // Each pass gives one more voter to every zone that has a spare node, if enough voters remain for all those zones.
     loop {
-        let zones = nodes_by_zone
+        let open_zones = nodes_by_zone
             .iter()
             .filter(|nodes| **nodes > per_zone)
             .count();
-        if zones == 0 || zones > remainder {
+        if open_zones == 0 || open_zones > remainder {
             return (per_zone, remainder);
         }
-        (per_zone, remainder) = (per_zone + 1, remainder - zones);
+        (per_zone, remainder) = (per_zone + 1, remainder - open_zones);
     }
 }

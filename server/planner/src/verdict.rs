@@ -29,7 +29,7 @@ pub(crate) enum Verdict {
     WaitForTarget(Reason, u32),
     /// The move is blocked until the group or a node changes, or the planner is resumed after a pause.
     Blocked(Blocked),
-    /// Like `Blocked`, but a change of disk use may also end the obstacle.
+    /// Like `Blocked`, but a change of disk use may also end the obstacle. The group is therefore examined in every round.
     BlockedBySpace(Blocked),
 }
 
@@ -61,7 +61,8 @@ impl Planner {
         check.verdict()
     }
 
-    /// Returns the `NoQuorum` obstacle if at least half of the group's voters are silent, dead or retired.
+    /// Returns the `NoQuorum` obstacle if at least half of the group's voters are retired, or are silent or worse. A voter that is only
+    /// late does not count here, because it may report again at once.
     pub(crate) fn lack_of_quorum(&self, id: u32) -> Option<Blocked> {
         let group = &self
             .groups
@@ -80,7 +81,7 @@ impl Planner {
         })
     }
 
-    pub(crate) fn live_voters(&self, group: &Group) -> usize {
+    pub(crate) fn live_voter_count(&self, group: &Group) -> usize {
         group
             .voters
             .iter()
@@ -99,10 +100,13 @@ impl Planner {
         };
         let is_target_unusable = host(moving.to)
             .is_some_and(|to| to.node.health >= undo_threshold || !to.is_meant_to_stay());
-        let has_returned =
+        // Healing is no longer needed if the replaced voter's node is back, and its replica has not failed.
+        let has_source_returned =
             host(moving.from).is_some_and(|from| from.is_live() && from.is_meant_to_stay());
-        let replica_works = moving.from.is_none_or(|from| !self.has_failed(id, from));
-        is_target_unusable || (moving.reason == Reason::Heal && has_returned && replica_works)
+        let source_replica_works = moving.from.is_none_or(|from| !self.has_failed(id, from));
+        let is_needless_healing =
+            moving.reason == Reason::Heal && has_source_returned && source_replica_works;
+        is_target_unusable || is_needless_healing
     }
 }
 
@@ -119,7 +123,7 @@ impl GroupCheck<'_> {
         if self.group.hold == Some(Hold::Pinned) {
             let voters_to_replace = self.voters_to_replace().map(|voter| (Reason::Heal, voter));
             let leaving = self
-                .voters(|host| !host.is_meant_to_stay())
+                .voters_where(|host| !host.is_meant_to_stay())
                 .map(|voter| (Reason::Drain, voter));
             let first = voters_to_replace.chain(leaving).next();
             return first.map_or(Verdict::Idle, |(reason, from)| {
@@ -139,6 +143,7 @@ impl GroupCheck<'_> {
                 ) => {
                     return verdict;
                 }
+                // `first_obstacle` is `Idle` until a need is blocked.
                 (verdict, Verdict::Idle) => first_obstacle = verdict,
                 // The first obstacle stays, but a change of disk use must now trigger another check.
                 (Verdict::BlockedBySpace(_), Verdict::Blocked(blocked)) => {
@@ -170,36 +175,37 @@ impl GroupCheck<'_> {
         } else {
             Obstacle::NoNode
         };
-        // The voter that a move removes may be down. A move that only spreads the voters over zones is the exception, so that a
-        // brief outage of a zone causes no such move.
-        let may_be_down = from.filter(|_| reason != Reason::Zones);
+        // A voter that is down blocks the move, unless the move removes that voter. A move that only spreads the voters over zones
+        // has no such exemption, so that a brief outage of a zone causes no such move.
+        let exempt_voter = from.filter(|_| reason != Reason::Zones);
         let is_other_voter_down = self
-            .voters(|host| !host.is_live())
-            .any(|voter| Some(voter) != may_be_down);
-        let live_voters = planner.live_voters(group);
+            .voters_where(|host| !host.is_live())
+            .any(|voter| Some(voter) != exempt_voter);
+        let lacks_live_majority = planner.live_voter_count(group) * 2 <= group.voters.len();
         // Healing normally proceeds while another voter is down. The exception is the removal of a failed replica from a live node,
         // without a replacement. That replica may still vote, so its removal could cost the group its quorum.
         let removes_live_vote =
             to.is_none() && from.is_some_and(|node| planner.hosts[&node].is_live());
+        let needs_other_voters_up = reason != Reason::Heal || removes_live_vote;
         match to {
-            // `Tripped` means a mass failure. A move other than healing that has no target reports the lack of a target instead.
+            // `Tripped` means a mass failure, which is always the obstacle that healing reports. Any other move reports it only if
+            // it has found a target, and otherwise reports the lack of a target below.
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
             }
             Some(Choice::NoNode) => Verdict::Blocked(blocked(no_target_obstacle)),
             Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(no_target_obstacle)),
-            // Late nodes suggest a mass failure, or leave the group without a live majority. They soon become up or silent, and
-            // either change makes the planner examine the group again.
-            _ if guard == Guard::Suspected || live_voters * 2 <= group.voters.len() => {
-                Verdict::Idle
-            }
-            _ if (reason != Reason::Heal || removes_live_vote) && is_other_voter_down => {
+            // Both conditions are caused by late nodes, so no obstacle is reported yet. Those nodes soon become up or silent, and
+            // either change makes the planner examine the group again. `Suspected` means that a mass failure may be starting.
+            _ if guard == Guard::Suspected || lacks_live_majority => Verdict::Idle,
+            _ if needs_other_voters_up && is_other_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
             _ if planner.is_paused && !is_needed_by_restore => {
                 Verdict::Blocked(blocked(Obstacle::Paused))
             }
+            // `Busy` without a node means that the group's leader is busy, not the target.
             Some(Choice::Busy(None)) => Verdict::WaitForLeader(reason),
             Some(Choice::Busy(Some(target))) => Verdict::WaitForTarget(reason, target),
             Some(Choice::Node(to)) => Verdict::Start(Move {
