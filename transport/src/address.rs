@@ -18,20 +18,22 @@ use multiraft_engine::traits::PeerAddress;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
     named: Vec<PeerAddress>,
-    /// The index in `named` of the address to try next.
-    next: usize,
+    /// The position of the round robin in `named`. That address is tried next, unless there is an introduced one.
+    named_index: usize,
+    /// The introduced address. It is never one of the named addresses.
     introduced: Option<PeerAddress>,
 }
 
 impl Addresses {
     /// Returns the address to try next.
     pub fn next(&self) -> Option<&PeerAddress> {
-        self.introduced.as_ref().or(self.named.get(self.next))
+        let named = self.named.get(self.named_index);
+        self.introduced.as_ref().or(named)
     }
 
     /// Returns all addresses, beginning with the one to try next.
     pub fn all(&self) -> impl Iterator<Item = &PeerAddress> {
-        let (before, after) = self.named.split_at(self.next);
+        let (before, after) = self.named.split_at(self.named_index);
         self.introduced.iter().chain(after).chain(before)
     }
 
@@ -45,20 +47,20 @@ impl Addresses {
         self.named.is_empty() && self.introduced.is_some()
     }
 
-    /// Replaces the named addresses. The first address that was not named before is tried next. If no address is new, the current
-    /// one stays next.
+    /// Replaces the named addresses. The round robin continues at the first address that was not named before. If no address is new,
+    /// it stays at its current address, or restarts if that address was removed.
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
         let is_new = |address: &PeerAddress| !self.named.contains(address);
-        let new = addresses.iter().position(is_new);
-        let current = self.named.get(self.next);
-        let same = || {
+        let index_of_new = addresses.iter().position(is_new);
+        let current = self.named.get(self.named_index);
+        let index_of_current = || {
             addresses
                 .iter()
                 .position(|address| Some(address) == current)
         };
-        self.next = new.or_else(same).unwrap_or(0);
+        self.named_index = index_of_new.or_else(index_of_current).unwrap_or(0);
         self.named = addresses;
-        // The introduced address may be among the named ones now.
+        // The introduced address stays first. It is introduced again, because it may be among the named ones now.
         if let Some(introduced) = self.introduced.take() {
             self.introduce(introduced);
         }
@@ -66,23 +68,23 @@ impl Addresses {
 
     /// Records the address from an introduction, which is tried next.
     pub fn introduce(&mut self, address: PeerAddress) {
-        // If the address is also a named one, only the index moves to it.
+        // A named address is not stored twice: the round robin moves to it, and any earlier introduced address is discarded.
         let position = self.named.iter().position(|named| *named == address);
-        self.next = position.unwrap_or(self.next);
+        self.named_index = position.unwrap_or(self.named_index);
         self.introduced = position.is_none().then_some(address);
     }
 
     /// Records that the peer did not respond at `address`, and moves to the next address.
     pub fn on_failure(&mut self, address: &PeerAddress) {
         // An introduced address is discarded. A named one is only skipped.
-        if self.introduced.take_if(|known| known == address).is_none()
-            && self.named.get(self.next) == Some(address)
-        {
-            self.next = (self.next + 1) % self.named.len();
+        let was_introduced = self.introduced.take_if(|known| known == address).is_some();
+        if !was_introduced && self.named.get(self.named_index) == Some(address) {
+            self.named_index = (self.named_index + 1) % self.named.len();
         }
     }
 
-    /// Records that the peer responded at `address`, which is then tried next. Any other introduced address is discarded.
+    /// Records that the peer responded at `address`. A response has the same effect as an introduction: `address` is tried next, and
+    /// any other introduced address is discarded.
     pub fn on_success(&mut self, address: &PeerAddress) {
         self.introduce(address.clone());
     }

@@ -1,7 +1,8 @@
 //! The address book, which keeps the addresses of other nodes by node id.
 //!
 //! A cluster may have a *directory*: a replicated registry of its nodes and their addresses. A node in that registry is *enrolled*.
-//! Every kind of connection to such a node is dialled through this book. A dial has up to three addresses:
+//! Every kind of connection to such a node is dialled through this book. A node *announces* its own address when it dials this node,
+//! and during discovery (`crate::discovery`). A dial has up to three addresses:
 //!
 //! ```text
 //! 1 seen      the address that the node last announced, or at which it last responded
@@ -9,7 +10,7 @@
 //! 3 fallback  the address that the caller passes, usually from a group's membership
 //! ```
 //! Any of them may be outdated, so a dial tries all in this order. An outdated address may lead to another node, which the handshake
-//! then rejects. A node *announces* its own address in the handshake when it dials this node.
+//! then rejects. The *best* address is the first one to try: the seen one if there is one, and otherwise the recorded one.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -35,7 +36,7 @@ pub(crate) struct AddressBook {
 struct Entry {
     /// The address in the directory's record.
     recorded: PeerAddress,
-    /// The last seen address. Each dial in progress watches this channel, and is woken only by an announcement.
+    /// The last seen address, or `None` if none has been seen. Each dial in progress watches this channel for an announcement.
     seen: watch::Sender<Option<PeerAddress>>,
 }
 
@@ -50,12 +51,12 @@ impl Entry {
 }
 
 impl AddressBook {
-    /// Replaces the list of nodes and their recorded addresses. A node that stays in the list keeps its seen address.
+    /// Replaces the book's nodes and their recorded addresses with the directory's. A node that stays keeps its seen address.
     pub fn record(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
         let mut entries = self.entries.lock();
-        let mut before = std::mem::take(&mut *entries);
+        let mut old_entries = std::mem::take(&mut *entries);
         for (node, recorded) in addresses {
-            let seen = before
+            let seen = old_entries
                 .remove(&node)
                 .map(|entry| entry.seen)
                 .unwrap_or_default();
@@ -63,14 +64,14 @@ impl AddressBook {
         }
     }
 
-    /// Records the address that a node has announced in an accepted handshake, and wakes the dials that are in progress.
+    /// Stores the address that a node has announced as its seen address, and wakes the dials that are in progress.
     pub fn on_announced(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.entries.lock().get(&node) {
             entry.seen.send_replace(Some(address.clone()));
         }
     }
 
-    /// Records the address at which a node has completed a handshake. Dials in progress are not woken.
+    /// Stores the address at which a node has responded to a dial as its seen address. Other dials in progress are not woken.
     pub fn on_connected(&self, node: NodeId, address: &PeerAddress) {
         if let Some(entry) = self.entries.lock().get(&node) {
             entry.seen.send_if_modified(|seen| {
@@ -110,7 +111,8 @@ impl AddressBook {
         let Some((mut seen, best, recorded)) = known else {
             return connect(fallback.clone()).await;
         };
-        // An address that equals an earlier one becomes `None`, and its attempt fails at once.
+        // No address is tried twice: one that equals an earlier one becomes `None`, and its attempt fails at once. `Error::Closed` is
+        // only a placeholder in this function, because the caller always gets the error of `best`.
         let fallback =
             Some(fallback.clone()).filter(|fallback| *fallback != best && *fallback != recorded);
         let recorded = Some(recorded).filter(|recorded| *recorded != best);
@@ -119,7 +121,7 @@ impl AddressBook {
             connect(address.ok_or(Error::Closed)?).await
         };
         let after_announcement = async {
-            seen.changed().await.map_err(|_| Error::Closed)?;
+            seen.changed().await.map_err(|_| Error::Closed)?; // fails if the node is removed from the book
             let address = seen.borrow().clone();
             attempt(address).await
         };

@@ -2,10 +2,12 @@
 //!
 //! A peer is checked at three times:
 //!
-//! 1. Early in the handshake, its node id must not be refused (`check_not_refused`).
+//! 1. Early in the handshake, its node id must not be refused (`check_not_refused`). A node is *refused* if the operator has *banned*
+//!    its id, or if this process accepts no peers at all for now.
 //! 2. At the end of the handshake, its node id and its certificate are checked again ([`Admission::verify`]). A peer can prolong its
 //!    handshake, and may have been banned meanwhile.
-//! 3. A connection that outlives its handshake waits on [`Admission::revoked`], and closes when that returns.
+//! 3. A connection that outlives its handshake waits on [`Admission::revoked`], and closes when that returns. What is revoked is the
+//!    peer's admission, and not necessarily its certificate.
 //!
 //! A cluster may also register its nodes:
 //!
@@ -42,7 +44,7 @@ const MAX_KNOWN_PEERS: usize = 1024;
 
 /// The state by which a node admits peers. It also holds the state for reaching them (`book`, `dialler` and `standbys`).
 pub struct Admission {
-    /// The nodes that are banned from connecting.
+    /// The nodes that are banned from connecting. The settings call them `refused_nodes`.
     banned: watch::Sender<BTreeSet<NodeId>>,
     /// The IP address from which each peer completed its last handshake. The listener reserves some handshake capacity for these.
     peer_ips: Mutex<BTreeMap<NodeId, IpAddr>>,
@@ -56,7 +58,8 @@ pub struct Admission {
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
     pub(crate) twin: Twin,
-    /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally refuses this node.
+    /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally rejects this node,
+    /// so a recent time tells the application why it has no connections.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
     /// While this is set, all nodes are refused. A node can start in this state, until its application ends the isolation.
     pub(crate) is_isolated: AtomicBool,
@@ -87,10 +90,11 @@ impl Admission {
         self.roster.borrow().as_ref().map(Roster::directory)
     }
 
-    /// Whether this node uses [standby connections](crate::standby). It does if it is enrolled, or if it listens on etcd peer URLs
-    /// (`dialler.ports`).
+    /// Whether this node uses [standby connections](crate::standby), even if none is open now. It does if it is enrolled, or if it
+    /// listens on etcd peer URLs.
     pub(crate) fn has_standbys(&self) -> bool {
-        self.directory().is_some() || !self.dialler.ports.listeners.is_empty()
+        let listens_on_peer_urls = !self.dialler.ports.listeners.is_empty();
+        self.directory().is_some() || listens_on_peer_urls
     }
 
     /// Checks that Raft messages and snapshots may be exchanged with a peer. `directory` is the id of the directory by which the peer
@@ -110,6 +114,7 @@ impl Admission {
 
     /// Whether the roster binds a node's id to this incarnation.
     pub(crate) fn is_in_roster(&self, node: NodeId, incarnation: u64) -> bool {
+        // A peer that claims no directory (`None`) is admitted only if the roster has its id with this incarnation.
         self.directory().is_some() && self.check_enrolment(node, incarnation, None).is_ok()
     }
 
@@ -128,7 +133,8 @@ impl Admission {
         self.banned.send_replace(nodes);
     }
 
-    /// Fails if `node` is banned, if this node is isolated, or if this process refuses all peers because another one owns its node id.
+    /// Fails if `node` is banned, or if this process refuses all peers. It refuses all while it is isolated (which is reported as a ban),
+    /// and while it yields to a *twin*: another process that is the real owner of this node's id.
     pub(crate) fn check_not_refused(&self, node: NodeId) -> Result<(), Error> {
         if self.banned.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
@@ -151,8 +157,7 @@ impl Admission {
         self.check_not_refused(node)
     }
 
-    /// Whether the connection with this `chain` has no TLS, and this node has a listener that allows that. An empty chain means
-    /// that the connection has no TLS.
+    /// Whether a connection needs no certificate: it has no TLS, which an empty `chain` shows, and this node has a plaintext listener.
     fn is_allowed_plaintext(&self, chain: &[CertificateDer<'_>]) -> bool {
         chain.is_empty() && self.dialler.ports.has_plain()
     }
@@ -171,8 +176,8 @@ impl Admission {
         self.peer_ips.lock().values().any(|ip| *ip == address)
     }
 
-    /// Waits until the connection to `node` must close, and returns the reason. The node is then banned, its certificate `chain` no
-    /// longer verifies, or this process has found another one that owns its node id.
+    /// Waits until the connection to `node` must close, and returns the reason. There are three reasons: `node` is banned, this process
+    /// yields to another one that owns this node's id, or the peer's certificate `chain` no longer verifies.
     pub async fn revoked(
         &self,
         credentials: &Credentials,
@@ -191,7 +196,7 @@ impl Admission {
 /// Waits until `chain` no longer verifies, because it has expired or the trusted certificates were reloaded.
 async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'_>]) -> Error {
     let Credentials::Certificates(certificates) = credentials else {
-        return std::future::pending().await;
+        return std::future::pending().await; // without certificates, nothing can become invalid
     };
     let mut reloads = certificates.subscribe();
     loop {
@@ -208,12 +213,12 @@ async fn wait_until_invalid(credentials: &Credentials, chain: &[CertificateDer<'
 /// Waits until a certificate is outside its validity period. Only the dates are checked, because nothing else can invalidate a chain
 /// between two reloads of the certificate files. Verifying all signatures each time would take most of an idle node's CPU time.
 async fn wait_until_expired(chain: &[CertificateDer<'_>]) {
-    let is_current = |certificate: &CertificateDer<'_>| {
+    let is_within_dates = |certificate: &CertificateDer<'_>| {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.validity().is_valid())
     };
     loop {
         tokio::time::sleep(EXPIRY_INTERVAL).await;
-        if !chain.iter().all(is_current) {
+        if !chain.iter().all(is_within_dates) {
             return;
         }
     }

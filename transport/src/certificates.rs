@@ -4,8 +4,11 @@
 //! logged, and the previous contents stay in use. The code calls such a reload a *renewal*.
 //!
 //! An endpoint has up to four files: its certificate, its key, the certificate authorities (CAs) that it trusts, and their certificate
-//! revocation lists (CRLs). If the files are not valid together, three parts are still tried separately: the CRLs, a CA file that only
-//! removes CAs, and the certificate with its key. For example, a new CRL is used although the key file is invalid.
+//! revocation lists (CRLs). The code calls a CA an *authority*, and a CRL a *list*.
+//!
+//! A reload first tries all files together. If that fails, it tries three parts one by one, each with the other contents that are in
+//! use: the CRLs, a CA file that only removes CAs, and the certificate with its key. For example, a new CRL is used although the key
+//! file is invalid.
 //!
 //! A handshake never reads a file. The task that owns a connection verifies its peer again after each renewal
 //! ([`Renewed::subscribe`]).
@@ -65,7 +68,7 @@ impl PemFile {
         let bytes = self.read()?;
         Ok(match str::from_utf8(&bytes) {
             Ok(text) => text.replace('\u{feff}', "").into(),
-            Err(_) => bytes, // DER
+            Err(_) => bytes, // not text, for example a CRL in DER form
         })
     }
 
@@ -119,15 +122,15 @@ impl PemFile {
         authorities: &RootCertStore,
     ) -> Result<(), CertificateError> {
         let (new, in_use) = (self.revocation_lists(new)?, self.revocation_lists(in_use)?);
-        let is_missing = |root| has_list_of(&in_use, root) && !has_list_of(&new, root);
-        if authorities.roots.iter().any(is_missing) {
+        let loses_its_list = |root| has_list_of(&in_use, root) && !has_list_of(&new, root);
+        if authorities.roots.iter().any(loses_its_list) {
             return Err(self.unusable(
                 "the list of an authority that is still trusted is missing: add it again",
             ));
         }
-        for (_, in_use) in in_use.iter().flat_map(|list| parse_x509_crl(list)) {
-            for (_, new) in new.iter().flat_map(|list| parse_x509_crl(list)) {
-                if new.issuer() == in_use.issuer() && is_older(&new, &in_use) {
+        for (_, used_list) in in_use.iter().flat_map(|list| parse_x509_crl(list)) {
+            for (_, new_list) in new.iter().flat_map(|list| parse_x509_crl(list)) {
+                if new_list.issuer() == used_list.issuer() && is_older(&new_list, &used_list) {
                     return Err(self.unusable(
                         "the list is older than the one in use: copy the newest one here",
                     ));
@@ -167,16 +170,16 @@ impl PemFile {
 /// - It omits a revoked certificate, and its CRL number is not higher. Without this rule, a list that a CA has generated from
 ///   outdated records would be accepted because of its recent date.
 fn is_older<'a>(new: &RevocationList<'a>, in_use: &RevocationList<'a>) -> bool {
-    let number = new.crl_number().cmp(&in_use.crl_number());
-    let date = new.last_update().cmp(&in_use.last_update());
+    let number_order = new.crl_number().cmp(&in_use.crl_number());
+    let date_order = new.last_update().cmp(&in_use.last_update());
     let serials = |list: &RevocationList<'a>| -> BTreeSet<Vec<u8>> {
         let revoked = list.iter_revoked_certificates();
         revoked.map(|one| one.raw_serial().to_vec()).collect()
     };
-    let is_either_lower = number.is_lt() || date.is_lt();
-    let is_neither_higher = number.is_le() && date.is_le();
+    let is_either_lower = number_order.is_lt() || date_order.is_lt();
+    let is_neither_higher = number_order.is_le() && date_order.is_le();
     let omits_revocation = || !serials(in_use).is_subset(&serials(new));
-    (is_either_lower && is_neither_higher) || (number.is_le() && omits_revocation())
+    (is_either_lower && is_neither_higher) || (number_order.is_le() && omits_revocation())
 }
 
 /// Whether `authority` has issued one of the revocation lists.
@@ -222,6 +225,7 @@ pub struct Certificates {
     /// Verifies like `verifier`, but also accepts an endpoint that presents no certificate.
     pub optional_verifier: Option<Arc<dyn ClientCertVerifier>>,
     /// Whether these contents come from a reload that can only reduce trust: the endpoint's certificate is unchanged, and no CA is new.
+    /// A node accepts such a reload even if it invalidates the node's own certificate.
     pub only_restricts: bool,
 }
 
@@ -278,7 +282,7 @@ impl CertificateFiles {
     fn adds_no_authority(&self, new: &[u8], in_use: &Contents) -> bool {
         let parse = |pem| self.authority.as_ref()?.certificates(pem).ok();
         let parsed = parse(new).zip(in_use.authority.as_deref().and_then(parse));
-        parsed.is_some_and(|(new, known)| new.iter().all(|one| known.contains(one)))
+        parsed.is_some_and(|(new_cas, used_cas)| new_cas.iter().all(|ca| used_cas.contains(ca)))
     }
 
     /// Parses and validates `contents`. `crl_source` tells where their revocation lists come from.
@@ -289,30 +293,27 @@ impl CertificateFiles {
     ) -> Result<Certificates, CertificateError> {
         let key = PrivateKeyDer::from_pem_slice(&contents.key);
         let mut lists = Vec::new();
-        if let (Some(file), Some(bytes)) = (&self.crl, &contents.crl) {
+        if let (Some(crl), Some(bytes)) = (&self.crl, &contents.crl) {
             if self.authority.is_none() {
-                return Err(file.unusable("a revocation list needs its authority's certificate"));
+                return Err(crl.unusable("a revocation list needs its authority's certificate"));
             }
-            lists = file.revocation_lists(bytes)?;
+            lists = crl.revocation_lists(bytes)?;
         }
         let (mut authorities, mut verifier, mut optional_verifier) = (None, None, None);
-        if let (Some(file), Some(pem)) = (&self.authority, &contents.authority) {
-            let trusted = file.parse_authorities(pem)?;
-            let roots = authorities.insert(Arc::clone(&trusted.roots));
+        if let (Some(ca_file), Some(pem)) = (&self.authority, &contents.authority) {
+            let trusted = ca_file.parse_authorities(pem)?;
+            let store = authorities.insert(Arc::clone(&trusted.roots));
             // A CRL file that has only lists of untrusted CAs would undo every revocation.
-            let has_trusted_list = roots.roots.iter().any(|root| has_list_of(&lists, root));
-            if let Some(crl) = self
-                .crl
-                .as_ref()
-                .filter(|_| !has_trusted_list && crl_source == CrlSource::File)
-            {
+            let has_trusted_list = store.roots.iter().any(|root| has_list_of(&lists, root));
+            let must_reject_crl = !has_trusted_list && crl_source == CrlSource::File;
+            if let Some(crl) = self.crl.as_ref().filter(|_| must_reject_crl) {
                 return Err(crl.unusable(format!(
                     "no list in it is of an authority in {}",
-                    file.path.display()
+                    ca_file.path.display()
                 )));
             }
             // An error is attributed to the revocation file if there is one, and otherwise to the CA file.
-            let blamed_file = self.crl.as_ref().unwrap_or(file);
+            let blamed_file = self.crl.as_ref().unwrap_or(ca_file);
             let built =
                 client_verifiers(&trusted, lists).map_err(|error| blamed_file.unusable(error))?;
             [verifier, optional_verifier] = built.map(Some);
@@ -323,7 +324,7 @@ impl CertificateFiles {
             authorities,
             verifier,
             optional_verifier,
-            only_restricts: false,
+            only_restricts: false, // a reload sets this in `Renewed::adopt`
         })
     }
 }
@@ -333,7 +334,7 @@ impl CertificateFiles {
 enum CrlSource {
     /// The lists were just read from their file. At least one must be from a trusted CA.
     File,
-    /// The lists are already in use. They are accepted even if the reload removes all of their CAs.
+    /// The lists are those in use, and only other files are reloaded. The lists are accepted even if the reload removes all their CAs.
     InUse,
 }
 
@@ -355,6 +356,7 @@ struct State<T> {
     /// The contents in use. Rejected contents are not remembered. They are tried again at each reload, because a certificate may have
     /// been rejected only for not being valid yet.
     in_use: Contents,
+    /// The value that was built from `in_use`.
     current: T,
     /// The leaf certificate in `current`, as DER.
     leaf: Vec<u8>,
@@ -419,7 +421,7 @@ impl<T: Clone> Renewed<T> {
             if let Err(crl_error) = self.renew_crl() {
                 unusable_files.insert(crl_error.name, crl_error);
             }
-            // The errors of these two parts are ignored, because `error` is logged.
+            // The errors of the other two parts are ignored, because `error` is logged.
             drop(self.renew_removed_authorities());
             drop(self.renew_certificate_and_key());
             unusable_files.insert(error.name, error);
@@ -465,6 +467,7 @@ impl<T: Clone> Renewed<T> {
     /// Reloads only the certificate and its key.
     fn renew_certificate_and_key(&self) -> Result<(), CertificateError> {
         let Contents { authority, crl, .. } = self.contents_in_use();
+        // The CA file is read too, but `authority` puts the CAs that are in use in its place.
         let read = self.files.read_with_crl(crl)?;
         self.adopt(Contents { authority, ..read }, CrlSource::InUse)
     }
@@ -476,16 +479,17 @@ impl<T: Clone> Renewed<T> {
             return Ok(());
         }
         let mut parsed = self.files.parse(&contents, crl_source)?;
-        let adds_none = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.in_use);
+        let adds_no_ca = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.in_use);
         parsed.only_restricts = contents.certificate == state.in_use.certificate
-            && contents.authority.iter().all(adds_none);
-        if let (Some(file), Some(new), Some(in_use), Some(authorities)) = (
+            && contents.authority.iter().all(adds_no_ca);
+        // An endpoint with a CRL file has all four of these values. Its new lists must not undo a revocation.
+        if let (Some(crl_file), Some(new_crl), Some(used_crl), Some(authorities)) = (
             &self.files.crl,
             &contents.crl,
             &state.in_use.crl,
             &parsed.authorities,
         ) {
-            file.check_not_older(new, in_use, authorities)?;
+            crl_file.check_not_older(new_crl, used_crl, authorities)?;
         }
         let leaf = parsed.chain[0].to_vec();
         state.current = (self.build)(&self.files, parsed)?;

@@ -8,7 +8,7 @@
 //! The sender and the receiver are not encoded, because they are the two ends of the connection.
 //!
 //! A `put_*` function appends a value to `meta`. A `take_*` function removes one from its front, as do the functions `u8`, `u32`
-//! and `u64`.
+//! and `u64`. The `put_*` function for a whole message also writes its kind. The matching `take_*` function starts after the kind.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -64,14 +64,15 @@ pub struct Item {
     pub message: Message,
 }
 
-/// The first minor protocol version in which a follower reports a full disk.
+/// The first minor protocol version in which a follower reports a full disk. Version 2.4, for example, has the minor version 4.
 const NO_SPACE_SINCE_MINOR: u16 = 2;
 /// The first minor version in which an idle group may quiesce, that is, pause its heartbeats (`Message::Rest`). A follower with an
 /// older version still expects heartbeats, and may start an election.
 const QUIESCE_SINCE_MINOR: u16 = 4;
 /// The first minor version in which a group's preferred leader requests a leadership transfer.
 const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
-/// The first minor version in which a join request is refused for lack of an invitation. An older node gets no response, and times out.
+/// The first minor version in which a join request is refused for lack of an invitation. A joining node with an older version gets no
+/// response, and times out.
 const NOT_INVITED_SINCE_MINOR: u16 = 6;
 /// A received block of at least this size is not copied, but refers to its frame's buffer. The block then keeps that whole buffer
 /// alive. The waste is acceptable, because a frame is seldom more than four times this size.
@@ -97,7 +98,7 @@ pub fn is_known(message: &Message, minor: u16) -> bool {
         Message::Rest { .. } => QUIESCE_SINCE_MINOR,
         Message::WantLeadership => WANT_LEADERSHIP_SINCE_MINOR,
         Message::JoinRefused(JoinRefusal::NotInvited) => NOT_INVITED_SINCE_MINOR,
-        _ => 0,
+        _ => 0, // every version knows the other messages
     };
     minor >= since
 }
@@ -129,10 +130,10 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
             prev_index,
             prev_term,
             commit,
-            blocks: sent,
+            blocks: appended,
         } => {
             put_kind(meta, APPEND, &[prev_index.0, prev_term.0, commit.0]);
-            put_blocks(meta, sent, blocks);
+            put_blocks(meta, appended, blocks);
         }
         Message::AppendEntriesResponse(response) => put_append_response(meta, *response),
         Message::Heartbeat { commit, read_round } => {
@@ -174,7 +175,7 @@ pub fn encode(item: &Item, meta: &mut BytesMut, blocks: &mut Vec<Bytes>) {
         Message::ReadIndex { request } => put_kind(meta, READ_INDEX, &[*request]),
         Message::ReadIndexResponse { request, index } => {
             meta.put_u8(READ_INDEX_RESPONSE);
-            meta.put_u8(u8::from(index.is_some()));
+            meta.put_u8(u8::from(index.is_some())); // whether the read is confirmed; if not, the index below is unused
             put_numbers(meta, &[*request, index.unwrap_or_default().0]);
         }
         Message::AmIMember => meta.put_u8(AM_I_MEMBER),
@@ -212,6 +213,7 @@ fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Er
         APPEND_ACCEPTED => AppendResponse::Accepted { last: index },
         APPEND_NO_SPACE => AppendResponse::NoRoom { last: index },
         APPEND_STATE_MISSING => AppendResponse::StateMissing { from: index },
+        // The remaining kind is `APPEND_REJECTED`.
         _ => AppendResponse::Rejected {
             prev: index,
             hint_index: Index(u64(meta)?),
@@ -291,7 +293,7 @@ pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
         PROPOSE_RESPONSE => {
             let first_request = u64(meta)?;
             let count = u32::try_from(u64(meta)?).map_err(|_| Error::Malformed("count"))?;
-            // Index 0 marks a refusal, whose reason is in the term field.
+            // Index 0 marks a refusal, whose reason is in the term field. The decoded message then has term 0.
             let outcome = match Index(u64(meta)?) {
                 Index::ZERO => Err(decode_proposal_refusal(std::mem::take(&mut term))),
                 index => Ok(index),
@@ -355,9 +357,9 @@ fn put_propose(meta: &mut BytesMut, first_request: u64, payloads: &[Bytes]) {
 }
 
 /// Writes the count and the lengths of the blocks to `meta`, and appends the blocks themselves to `blocks`.
-fn put_blocks(meta: &mut BytesMut, sent: &[Block], blocks: &mut Vec<Bytes>) {
-    meta.put_u32_le(to_u32(sent.len()));
-    for block in sent {
+fn put_blocks(meta: &mut BytesMut, appended: &[Block], blocks: &mut Vec<Bytes>) {
+    meta.put_u32_le(to_u32(appended.len()));
+    for block in appended {
         meta.put_u32_le(to_u32(block.bytes().len()));
         blocks.push(block.bytes().clone());
     }
@@ -375,8 +377,8 @@ fn put_vote(meta: &mut BytesMut, kind: u8, request: VoteRequest) {
 
 /// The reasons for which a leader refuses proposals, in the order of their codes.
 ///
-/// A refusal has no field for a reason, because protocol version 2.0 had none. A peer of that version ignores the term of a refusal,
-/// so the code travels in the term field. Codes count down from `u64::MAX`, which no real term reaches.
+/// Protocol version 2.0 has no field for the reason, and a new field would break peers of that version. Those peers ignore the term of
+/// a refusal, so the code travels in the term field. A code is `u64::MAX` minus the position in this list. No real term is that high.
 const PROPOSAL_REFUSALS: [Refusal; 5] = [
     Refusal::NoLeader,
     Refusal::Busy,
@@ -386,15 +388,15 @@ const PROPOSAL_REFUSALS: [Refusal; 5] = [
 ];
 
 fn encode_proposal_refusal(reason: Refusal) -> u64 {
-    let at = PROPOSAL_REFUSALS.iter().position(|&known| known == reason);
-    u64::MAX - at.unwrap_or_default() as u64
+    let position = PROPOSAL_REFUSALS.iter().position(|&known| known == reason);
+    u64::MAX - position.unwrap_or_default() as u64 // a reason that is not listed is sent as the first one, `NoLeader`
 }
 
 /// Decodes the reason in a refusal's term field. An older peer sends a real term, and a newer one may send an unknown code.
 /// Both decode as `NoLeader`, which lets the proposer retry.
 fn decode_proposal_refusal(term: Term) -> Refusal {
-    let at = usize::try_from(u64::MAX - term.0).ok();
-    let known = at.and_then(|at| PROPOSAL_REFUSALS.get(at)).copied();
+    let position = usize::try_from(u64::MAX - term.0).ok();
+    let known = position.and_then(|at| PROPOSAL_REFUSALS.get(at)).copied();
     known.unwrap_or(Refusal::NoLeader)
 }
 
@@ -506,15 +508,16 @@ fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error
     let mut taken = Vec::with_capacity(count);
     for _ in 0..count {
         let length = u32(meta)? as usize;
-        let stored = blocks
+        let encoded = blocks
             .get(..length)
             .ok_or(Error::Malformed("a block is longer than the frame"))?;
         let block = if length < MIN_SLICED_BYTES {
-            Block::decode_copy(stored)?
+            Block::decode_copy(encoded)?
         } else {
             Block::decode(blocks.slice(..length))?
         };
         blocks.advance(length);
+        // A block's encoding has its own length, which must agree with the length in `meta`.
         if block.bytes().len() != length {
             return Err(Error::Malformed("bytes after a block"));
         }

@@ -31,8 +31,8 @@ pub struct Config {
     pub port: u16,
     /// How peers must authenticate; default none.
     pub authentication: Authentication,
-    /// Whether this node may listen on a non-loopback address without certificates; default false. That is unsafe: without
-    /// authentication, any client that reaches the port is trusted. With a shared secret, an attacker on the network path can still
+    /// Whether this node may listen on a non-loopback address without certificates; default false. Allowing that is unsafe. Without
+    /// authentication, any client that reaches the port is trusted. With only a shared secret, an attacker on the network path can
     /// take over a connection.
     pub is_exposed: bool,
     /// Nodes that are refused even with valid credentials; default none. [`crate::TcpTransport::set_refused_nodes`]
@@ -50,8 +50,8 @@ pub struct Config {
     /// The maximum bytes of appends and forwarded proposals that are queued for one peer; default 64 MiB. More are dropped.
     pub queue_bytes: usize,
     /// The maximum bytes of all other messages that are queued for one peer ([`crate::queue`]); default 8 MiB. More are dropped.
-    /// The exception is the message that makes an idle replica resume its election timer, because that message is never resent.
-    /// One of those is still accepted for each group.
+    /// A full queue still accepts one *wake-up call* for each group, because such a call is never resent. It is the message that makes
+    /// the replica of an idle group resume its election timer.
     pub control_queue_bytes: usize,
     /// The target size of a frame in bytes; default 1 MiB. A larger message gets a frame of its own, up to the limits in
     /// [`crate::frame`].
@@ -71,19 +71,19 @@ pub struct Config {
     pub backoff_min: Duration,
     /// The maximum delay between two connection attempts; default 2 s.
     pub backoff_max: Duration,
-    /// The maximum number of concurrent incoming handshakes; default 64. At the limit, a new connection evicts the oldest one of the
-    /// source address that has the most ([`crate::pending`]).
+    /// The maximum number of concurrent incoming handshakes; default 64. At the limit, a new connection evicts the oldest handshake
+    /// of the source address that has the most handshakes ([`crate::pending`]).
     pub pending_handshakes: usize,
     /// How long a node waits for a peer with a lower id to dial, before it sends that peer an introduction; default 200 ms.
     ///
-    /// The default covers the peer's first retries (after 20, 40 and 80 ms), so a short interruption needs no introduction. It
-    /// is also too short to delay a joining node noticeably. An unnecessary introduction is harmless.
+    /// The default covers the peer's first retries (after 20, 40 and 80 ms), so a short interruption needs no introduction. The wait
+    /// is still short enough not to delay a joining node noticeably. An unnecessary introduction is harmless.
     pub introduce_after: Duration,
     /// The maximum number of peers that are known only from an introduction; default 1,024. More are refused, until one of
     /// them turns out to be unreachable, or the application supplies its address with `set_peer`.
     pub introduced_peers: usize,
-    /// The maximum number of connected peers without a known address, such as nodes that are in none of this node's groups;
-    /// default 256. More are refused.
+    /// The maximum number of peers that have dialled this node, and for which it has no address; default 256. More are refused.
+    /// Such a peer is *unnamed* because the membership of none of this node's groups lists it. It has sent no introduction either.
     pub unnamed_peers: usize,
     /// The limits of snapshot transfers.
     pub snapshots: SnapshotLimits,
@@ -162,9 +162,10 @@ impl Config {
         advertised.map(|own| &own.host).chain([&self.host])
     }
 
-    /// Returns the address that a node announces if it listens on `local`. The host may be empty, as in [`Config::advertise`].
+    /// Returns the address that this node announces, given that its listener is bound to `local`. The host may be empty, as in
+    /// [`Config::advertise`].
     pub(crate) fn own_address(&self, local: SocketAddr) -> PeerAddress {
-        let listens_on = || PeerAddress {
+        let listening_address = || PeerAddress {
             host: if local.ip().is_unspecified() {
                 String::new()
             } else {
@@ -172,7 +173,7 @@ impl Config {
             },
             port: local.port(),
         };
-        self.advertise.clone().unwrap_or_else(listens_on)
+        self.advertise.clone().unwrap_or_else(listening_address)
     }
 }
 

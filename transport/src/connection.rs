@@ -51,7 +51,7 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     };
     // The connection ends if a read or a write fails, if the peer is no longer admitted, if the cluster records another incarnation
     // for the peer, or if a newer connection replaces this one.
-    let all_but_reads = async {
+    let write_and_watch = async {
         tokio::select! {
             result = write_frames(writer, link, generation, ping_period) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
@@ -59,11 +59,12 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
             () = link.replaced(generation) => Err(Error::Replaced(link.node)),
         }
     };
-    // Reads wake this task most often. `when_woken` polls the other futures only if one of them has caused the wake-up.
+    // Reads wake this task most often. `when_woken` polls `write_and_watch` only if one of its own futures has caused the wake-up.
     let result = tokio::select! {
         result = read_frames(reader, link, peer.incarnation) => result,
-        result = when_woken(all_but_reads) => result,
+        result = when_woken(write_and_watch) => result,
     };
+    // Both branches end only with an error, so `Error::Closed` is just a default.
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
 }
 
@@ -77,18 +78,18 @@ async fn write_frames(
     let Common {
         config, metrics, ..
     } = &*link.common;
-    let [frames, bytes] = [&metrics.frames_sent, &metrics.bytes_sent]
+    let [frames_sent, bytes_sent] = [&metrics.frames_sent, &metrics.bytes_sent]
         .map(|family| family.get_or_create(&link.label).clone());
-    let heartbeats = link.heartbeats_per_frame.clone();
-    let shared = Arc::new(Mutex::new(FrameWriter::new(
-        writer, frames, bytes, heartbeats,
-    )));
+    let heartbeats_per_frame = link.heartbeats_per_frame.clone();
+    let frame_writer = FrameWriter::new(writer, frames_sent, bytes_sent, heartbeats_per_frame);
+    let shared_writer = Arc::new(Mutex::new(frame_writer));
     // Threads that send a message may also write to the connection directly, so the writer is shared.
-    link.set_frame_writer(generation, &shared);
+    link.set_frame_writer(generation, &shared_writer);
     let mut ping_at = Instant::now() + ping_period;
     loop {
-        let mut frame_writer = shared.lock().await;
-        // The inner loop writes frames until neither a message nor a ping is due.
+        let mut frame_writer = shared_writer.lock().await;
+        // The inner loop writes frames until neither a message nor a ping is due. Each pass first flushes the frame that was encoded
+        // last, and then encodes the next one. The loop's result is the signal by which senders wake this task.
         let wake_task = loop {
             let flushed = timeout(
                 config.silence_timeout * FRAME_TIMEOUT_FACTOR,
@@ -98,7 +99,7 @@ async fn write_frames(
             match link.take_items(generation, &mut frame_writer.items)? {
                 TakenItems::Messages => {}
                 TakenItems::Nothing { wake_task } if Instant::now() < ping_at => break wake_task,
-                TakenItems::Nothing { .. } => link.on_idle(), // a ping is due
+                TakenItems::Nothing { .. } => link.on_idle(), // a ping is due; `on_idle` frees the queue's spare memory
             }
             // `put` encodes the taken messages as a frame, or a ping if there are none.
             frame_writer.put(|item| link.on_oversized(item));
@@ -111,26 +112,27 @@ async fn write_frames(
     }
 }
 
-/// Reads frames and delivers their messages. Partly received frames are charged to `receiving`, the memory budget of all connections.
+/// Reads frames and delivers their messages. Partly received frames are charged to the memory budget that all connections share.
 async fn read_frames(mut reader: Reader, link: &Link, incarnation: u64) -> Result<(), Error> {
     let Common {
         config,
         metrics,
-        receiving,
+        receiving: budget,
         ..
     } = &*link.common;
     let bytes_received = metrics.bytes_received.get_or_create(&link.label).clone();
     let silence = config.silence_timeout;
     let mut buffer = BytesMut::new();
     loop {
-        fill(&mut reader, &mut buffer, HEADER_BYTES, silence, receiving).await?;
+        fill(&mut reader, &mut buffer, HEADER_BYTES, silence, budget).await?;
         let header = buffer.split_to(HEADER_BYTES);
         let header = header.first_chunk().expect("filled to this length");
         let header = frame::decode_header(header)?;
         // The body has two sections: the messages ("meta"), and the blocks of log entries that they carry.
         let body_bytes = header.meta_bytes + header.block_bytes;
         if buffer.len() < body_bytes {
-            let filling = fill(&mut reader, &mut buffer, body_bytes, silence, receiving);
+            // `fill` limits each pause between two reads. The outer timeout limits the time for the whole body.
+            let filling = fill(&mut reader, &mut buffer, body_bytes, silence, budget);
             let filled = timeout(silence * 2 * FRAME_TIMEOUT_FACTOR, filling).await;
             filled.map_err(|_| Error::Silent)??;
         }
@@ -159,38 +161,40 @@ fn deliver(link: &Link, incarnation: u64, header: frame::Header, body: Bytes) ->
     };
     let envelopes = frame::decode_body_as(header, body, envelope)?;
     if let Some(observer) = link.common.observer().filter(|_| !envelopes.is_empty()) {
-        (link.traffic).count(from, &envelopes, |counted, bytes| {
-            counted.received_bytes += bytes;
+        (link.traffic).count(from, &envelopes, |counters, bytes| {
+            counters.received_bytes += bytes;
         });
         observer.run_messages(envelopes);
     }
     Ok(())
 }
 
-/// Reads until the buffer holds at least `bytes` bytes. Fails if nothing arrives for the duration `silence`.
+/// Reads until the buffer holds at least `wanted_bytes`. Fails if nothing arrives for the duration `silence`.
 ///
 /// Memory grows with the received bytes rather than the announced length, and is charged to `budget`. The read fails when the
 /// budget is exhausted. Waiting instead could deadlock, because partly received frames would wait for each other.
 pub(crate) async fn fill(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
-    bytes: usize,
+    wanted_bytes: usize,
     silence: Duration,
     budget: &Arc<Budget>,
 ) -> Result<(), Error> {
+    // Each full step that has arrived takes one charge, so a short frame takes none. The charges are released on return.
     let mut charges = Vec::new();
-    while buffer.len() < bytes {
+    while buffer.len() < wanted_bytes {
         while charges.len() < buffer.len() / GROWTH_STEP_BYTES {
             charges.push(budget.take(GROWTH_STEP_BYTES).ok_or(Error::Overloaded)?);
         }
-        let missing = (bytes - buffer.len()).min(GROWTH_STEP_BYTES);
-        // Space beyond `missing` lets one read take several small frames, so the buffer is topped up to its base size. To save
-        // allocations, that happens only when less than a quarter of the top-up is still free. A buffer that already holds its base
-        // size gets no such space, because growing it would copy a long frame.
-        let top_up = BASE_BUFFER_BYTES.saturating_sub(buffer.len());
+        // The next read needs space for the missing bytes, but for at most one step.
+        let needed = (wanted_bytes - buffer.len()).min(GROWTH_STEP_BYTES);
+        // Further space, up to the base size, lets one read take several small frames. A buffer that already holds its base size
+        // gets no further space, because growing it would copy a long frame.
+        let up_to_base = BASE_BUFFER_BYTES.saturating_sub(buffer.len());
         let free = buffer.capacity() - buffer.len();
-        if free < missing.max(top_up / 4) {
-            buffer.reserve(missing.max(top_up));
+        // To save allocations, the further space is restored only when less than a quarter of it is free.
+        if free < needed.max(up_to_base / 4) {
+            buffer.reserve(needed.max(up_to_base));
         }
         let read = timeout(silence, reader.read_buf(buffer)).await;
         if read.map_err(|_| Error::Silent)?? == 0 {

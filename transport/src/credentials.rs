@@ -7,7 +7,7 @@
 //! A certificate names a node with a URI among its subject alternative names. The URI stands either for one node id
 //! ([`node_uri`]), or for a *seat*: all node ids that one machine gets over time ([`seat_uri`]).
 //!
-//! Each end states its node id in the *hello*, its first message on a connection:
+//! The *dialler* opens a connection, and the *acceptor* accepts it. Each end states its node id in the *hello*, its first message:
 //!
 //! ```text
 //! dialler    connects ─▶ mutual TLS 1.3 ─▶ checks that the certificate names the dialled node ─▶ hello
@@ -69,8 +69,8 @@ pub struct Ends {
     verifier: Arc<dyn ClientCertVerifier>,
     /// What a peer's certificate must name: its node id, its host, or nothing.
     pub(crate) check: Arc<PeerCheck>,
-    /// The configurations that are built from separate certificate files for outgoing connections, if the node has such files.
-    /// Their connector is then used instead of `connector`.
+    /// A second `Ends`, for a node that has separate certificate files for outgoing connections. Its connector is then used instead
+    /// of `connector`. Its own `dialling` is `None`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
 }
 
@@ -120,7 +120,8 @@ impl Credentials {
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
-                // The node's main files are built in the same way. Each reload of them keeps the same `dialling`.
+                // The main files give an `Ends` in the same way, but with `dialling` set. The two sets of files are reloaded separately,
+                // so each rebuilt value shares the same `dialling`.
                 let build_main = move |files: &CertificateFiles, parsed| {
                     Ok(Ends {
                         dialling: dialling.clone(),
@@ -180,7 +181,7 @@ fn check_uri(certificate: &CertificateDer<'_>, [node, seat]: &[String; 2]) -> Re
     let parsed = webpki::EndEntityCert::try_from(certificate);
     let found: Vec<&str> = match &parsed {
         Ok(certificate) => certificate.valid_uri_names().collect(),
-        Err(_) => Vec::new(),
+        Err(_) => Vec::new(), // an unreadable certificate names no node
     };
     if found.iter().any(|uri| uri == node || uri == seat) {
         return Ok(());
@@ -200,7 +201,7 @@ fn build_ends(
     files: &CertificateFiles,
     parsed: Certificates,
     own_uris: &[String; 2],
-    check: &Arc<PeerCheck>,
+    peer_check: &Arc<PeerCheck>,
 ) -> Result<Ends, CertificateError> {
     let Certificates {
         chain,
@@ -210,8 +211,10 @@ fn build_ends(
         only_restricts,
         ..
     } = parsed;
-    let (verifier, server_verifier) = match authorities.zip(verifier) {
-        _ if **check == PeerCheck::Nothing => AnyCertificate::verifiers(),
+    // `client_verifier` checks a peer that dials this node, and `server_verifier` checks a peer that this node dials. Both need CAs,
+    // unless any certificate is accepted.
+    let (client_verifier, server_verifier) = match authorities.zip(verifier) {
+        _ if **peer_check == PeerCheck::Nothing => AnyCertificate::verifiers(),
         Some((authorities, verifier)) => {
             let server_verifier = ServerVerifier::of_nodes(authorities, Arc::clone(&verifier));
             (verifier, Arc::new(server_verifier) as _)
@@ -222,21 +225,22 @@ fn build_ends(
         }
     };
     // `chain[0]` is this node's own certificate. Peers will check that it names this node.
-    if **check == PeerCheck::Node {
+    if **peer_check == PeerCheck::Node {
         check_uri(&chain[0], own_uris).map_err(|error| files.certificate.unusable(error))?;
     }
     let provider = provider();
+    // Each error of the two builders below is attributed to the key file. The usual one is a key that does not fit the certificate.
     let key_error = |error| files.key.unusable(error);
 
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider));
     let builder = builder
         .with_protocol_versions(&[&TLS13])
         .map_err(key_error)?;
-    // Peers will also verify this node's chain against the CAs and their revocation lists.
-    match verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
+    // Peers will verify this node's chain against the CAs and their revocation lists, so this node runs the same verification first.
+    match client_verifier.verify_client_cert(&chain[0], &chain[1..], UnixTime::now()) {
         Ok(_) => {}
         // `only_restricts` marks a reload that can only reduce trust: this node's certificate is unchanged, and no CA is new. Such
-        // a reload is accepted even if it invalidates this node's certificate. Otherwise:
+        // a reload is accepted even if it invalidates this node's certificate. Rejecting it would allow this sequence:
         // 1. An attacker steals the keys of this node and of node B, and both certificates are revoked.
         // 2. This node rejects the new revocation list, because the list includes its own certificate.
         // 3. This node keeps accepting the attacker as node B.
@@ -251,10 +255,11 @@ fn build_ends(
             return Err(files.certificate.unusable(reason));
         }
     }
-    let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
+    let builder = builder.with_client_cert_verifier(Arc::clone(&client_verifier));
     let mut server = builder
         .with_single_cert(chain.clone(), key.clone_key())
         .map_err(key_error)?;
+    // These two settings disable session resumption: see the module's header.
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
 
@@ -262,6 +267,8 @@ fn build_ends(
     let builder = builder
         .with_protocol_versions(&[&TLS13])
         .map_err(key_error)?;
+    // rustls offers custom verifiers only through `dangerous`. This one skips the server name, which is only a placeholder and is
+    // not sent (`enable_sni`). The peer's identity is checked after the TLS handshake.
     let builder = builder.dangerous();
     let builder = builder.with_custom_certificate_verifier(server_verifier);
     let mut client = builder
@@ -272,8 +279,8 @@ fn build_ends(
     Ok(Ends {
         acceptor: TlsAcceptor::from(Arc::new(server)),
         connector: TlsConnector::from(Arc::new(client)),
-        verifier,
-        check: Arc::clone(check),
+        verifier: client_verifier,
+        check: Arc::clone(peer_check),
         dialling: None,
     })
 }

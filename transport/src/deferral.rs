@@ -3,9 +3,9 @@
 //! The sender marks each message as *urgent* or *deferred*. A *frame* is a batch of messages from the connection's send queue. An
 //! urgent message causes a frame to be sent at once. A deferred message waits for at most [`DELAY`], in one of two places:
 //!
-//! - It is **held** outside the send queue if it makes the peer sync its log. A later data message (an append or a proposal) of
-//!   the same Raft group is held too, to keep their order.
-//! - Otherwise it is **queued**, and is sent with the next frame.
+//! - It is **held** outside the send queue if it makes the peer sync its log, so that an unrelated frame does not take it along. A
+//!   later data message (an append or a proposal) of the same Raft group is held too, to keep their order.
+//! - Otherwise it is **queued**. It does not cause a frame at once, but is sent with the next one.
 //!
 //! An urgent message releases all held messages into the queue if it makes the peer sync anyway, or if its group has a held message.
 //!
@@ -23,8 +23,9 @@ use crate::queue::{Lane, LaneFull, Queue};
 
 /// The maximum delay of a deferred message.
 const DELAY: Duration = Duration::from_millis(10);
-/// The limits for held messages. A larger batch justifies its own fsync, and is sent at once.
+/// The maximum number of held messages. A larger batch justifies its own fsync, and is sent at once.
 const MAX_HELD_MESSAGES: usize = 32;
+/// The maximum size of the held messages and the send queue together, for the same reason.
 const MAX_HELD_BYTES: usize = 32 << 10;
 
 /// The deferred messages of one connection.
@@ -38,8 +39,8 @@ pub(crate) struct Deferral {
     held_since: Option<Instant>,
     /// When the oldest deferred message in the send queue was deferred.
     queued_since: Option<Instant>,
-    /// When the last message was deferred, or `None` if the connection is idle. [`Self::deadline`] includes it, so that the
-    /// timer detects when the connection becomes idle.
+    /// When the last message was deferred, or `None` if the connection is idle. The timer clears it after `DELAY`, which is why
+    /// [`Self::deadline`] includes it.
     last_deferred_at: Option<Instant>,
     /// Whether the send queue has a message that cannot wait.
     is_due: bool,
@@ -82,13 +83,16 @@ impl Deferral {
     ) -> Result<(), LaneFull> {
         let bytes_with_item = self.held_bytes + weight(&item.message);
         let was_idle = self.last_deferred_at.replace(now).is_none();
-        let is_full = self.held.len() >= MAX_HELD_MESSAGES
-            || bytes_with_item + queue.bytes() > MAX_HELD_BYTES.min(config.queue_bytes);
+        // The held messages must also fit into the queue, because `release` does not check the queue's limit.
+        let max_bytes = MAX_HELD_BYTES.min(config.queue_bytes);
+        let is_full =
+            self.held.len() >= MAX_HELD_MESSAGES || bytes_with_item + queue.bytes() > max_bytes;
         if was_idle || is_full {
             return self.push_urgent(item, queue, config);
         }
         let is_data = Lane::of(&item.message) == Lane::Data;
-        if needs_sync(&item.message) || (is_data && self.holds_group_of(&item)) {
+        let would_overtake_held = is_data && self.holds_group_of(&item);
+        if needs_sync(&item.message) || would_overtake_held {
             self.held_since.get_or_insert(now);
             self.held_bytes = bytes_with_item;
             self.held.push(item);
@@ -113,10 +117,11 @@ impl Deferral {
         if self.is_due {
             queue.take_into(items, frame_bytes);
             self.is_due = queue.bytes() > 0;
-            self.queued_since = None;
+            self.queued_since = None; // any remaining message is due, and needs no timer
         }
     }
 
+    /// Whether a held message belongs to the same Raft group as `item`.
     fn holds_group_of(&self, item: &Item) -> bool {
         self.held.iter().any(|other| other.group == item.group)
     }
@@ -132,7 +137,7 @@ impl Deferral {
     }
 }
 
-/// Whether a message makes its receiver write and sync its log.
+/// Whether a message makes its receiver write and sync its log. An append without blocks has no entries to write.
 fn needs_sync(message: &Message) -> bool {
     matches!(message, Message::Propose { .. })
         || matches!(message, Message::AppendEntries { blocks, .. } if !blocks.is_empty())

@@ -8,7 +8,7 @@
 //! The transport of that node responds, and does not pass the request to its application:
 //!
 //! ```text
-//! request   TAG | the caller's address
+//! request   TAG | the visitor's address
 //! response  TAG | the responder's address | for each node in its address book: u32 id | address
 //! ```
 //! [`crate::introduce`] defines the encoding of an address. Each end adds only the other end's own address to its address book, and
@@ -19,8 +19,8 @@
 //! log; 3. the commit needs connections to those addresses.
 //!
 //! The visits repeat in rounds, at intervals that grow to 8 s, until the node has reached each peer in its address book. The first
-//! round tries the addresses in that book. Later rounds also try the *seeds*: further addresses that the caller supplies, and this
-//! node's own former address.
+//! round tries the addresses in that book. Later rounds also try the *seeds*: further addresses that the application supplies, and
+//! this node's own former address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -46,13 +46,13 @@ pub(crate) const TAG: &[u8] = b"\0addresses";
 const FIRST_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum interval between two rounds of visits.
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
-/// The maximum number of visits in one round. Each response can name further addresses.
+/// The maximum number of visits in one round. A round needs a limit because each response can name further addresses.
 const MAX_VISITS: usize = 1024;
 
 /// The result of a visit.
 struct Visit {
     /// The responding node, or `None` if the roster does not list it with its incarnation.
-    node: Option<NodeId>,
+    responder: Option<NodeId>,
     /// The addresses in the responder's address book.
     others: BTreeMap<NodeId, PeerAddress>,
 }
@@ -65,8 +65,8 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
         .into_keys()
         .filter(|node| *node != own_id)
         .collect();
-    seeds.extend(book.best(own_id)); // a peer may have this node's former address
-    let (mut visits, mut tried) = (JoinSet::new(), Vec::new());
+    seeds.extend(book.best(own_id)); // a peer may now listen at this node's former address
+    let (mut visits, mut tried_in_round) = (JoinSet::new(), Vec::new());
     let (mut next_round_at, mut interval) = (Instant::now(), FIRST_INTERVAL);
     while !unreached.is_empty() {
         let mut addresses = Vec::new();
@@ -75,51 +75,55 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
                 // A new round visits each unreached peer, and one random reached peer, which may know newer addresses.
                 let mut peers = book.all();
                 peers.remove(&own_id);
-                unreached.retain(|node| peers.contains_key(node));
+                unreached.retain(|node| peers.contains_key(node)); // a peer may have left the book
                 addresses.extend(unreached.iter().filter_map(|node| peers.remove(node)));
-                addresses.extend(peers.into_values().choose(&mut rand::rng()));
+                let reached_peers = peers; // the unreached ones were just removed
+                addresses.extend(reached_peers.into_values().choose(&mut rand::rng()));
                 // The first round skips the seeds, because they are needed only if a node has moved or is down.
                 let is_first_round = interval == FIRST_INTERVAL;
                 if !is_first_round {
                     addresses.extend(seeds.iter().cloned());
                 }
-                tried = vec![common.own.clone()]; // this node's own address counts as tried, so that it is never visited
+                tried_in_round = vec![common.own.clone()]; // this node's own address counts as tried, so that it is never visited
                 next_round_at = Instant::now() + interval;
                 interval = (2 * interval).min(MAX_INTERVAL);
             }
             Some(ended) = visits.join_next() => {
                 // The responder counts as reached. Its addresses of unreached peers are visited in the same round.
-                if let Ok(Some(Visit { node: visited, others })) = ended {
-                    unreached.retain(|node| Some(*node) != visited);
+                if let Ok(Some(Visit { responder, others })) = ended {
+                    unreached.retain(|node| Some(*node) != responder);
                     addresses.extend(unreached.iter().filter_map(|node| others.get(node).cloned()));
                 }
             }
         }
         for address in addresses {
-            if !tried.contains(&address) && tried.len() < MAX_VISITS {
-                tried.push(address.clone());
+            if !tried_in_round.contains(&address) && tried_in_round.len() < MAX_VISITS {
+                tried_in_round.push(address.clone());
                 visits.spawn(try_visit(Arc::clone(&common), address));
             }
         }
     }
 }
 
+/// Visits `address` with a timeout. Logs a failure, and returns `None` for it.
 async fn try_visit(common: Arc<Common>, address: PeerAddress) -> Option<Visit> {
-    let visited = timeout(common.config.handshake_timeout, visit(&common, &address)).await;
-    let visited = visited.unwrap_or(Err(Error::Silent));
-    visited
+    let result = timeout(common.config.handshake_timeout, visit(&common, &address)).await;
+    let result = result.unwrap_or(Err(Error::Silent));
+    result
         .inspect_err(|error| tracing::debug!(%address, %error, "no peer is found"))
         .ok()
 }
 
+/// Exchanges addresses with the node at `address`. Stores that node's own address in the book, if the roster lists the node.
 async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     let (mut stream, node, peer) = handshake::connect_to_any(common, address).await?;
     let response = inquiry::exchange(&mut stream, &own_address_message(common)).await?;
-    let (mut address, mut others) = (address.clone(), BTreeMap::new());
+    let (mut responder_address, mut others) = (address.clone(), BTreeMap::new());
     // A response without the tag comes from an older release. It only shows that the node is at the visited address.
     if let Some(mut rest) = response.strip_prefix(TAG) {
-        // `to_dialable` fills in an empty host with the connection's remote IP address.
-        address = to_dialable(introduce::read(&mut rest).await?, stream.remote).unwrap_or(address);
+        // `to_dialable` fills in an empty host with the connection's remote IP address, and returns `None` for port 0.
+        let announced = introduce::read(&mut rest).await?;
+        responder_address = to_dialable(announced, stream.remote).unwrap_or(responder_address);
         while !rest.is_empty() {
             let other = NodeId::new(rest.read_u32_le().await?);
             others.insert(
@@ -130,10 +134,10 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     }
     let is_listed = common.admission.is_in_roster(node, peer.incarnation);
     if is_listed {
-        common.admission.book.on_announced(node, &address);
+        common.admission.book.on_announced(node, &responder_address);
     }
     Ok(Visit {
-        node: is_listed.then_some(node),
+        responder: is_listed.then_some(node),
         others,
     })
 }
@@ -158,6 +162,7 @@ pub(crate) async fn respond(
     Ok(response)
 }
 
+/// Returns the tag and this node's address. They form a whole request, and the start of a response.
 fn own_address_message(common: &Common) -> Vec<u8> {
     [TAG, &introduce::encode(&common.own)].concat()
 }

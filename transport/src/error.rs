@@ -80,7 +80,7 @@ pub enum Error {
         "expected node {expected} at the other end, found {found}: check the members' addresses"
     )]
     Node { expected: u32, found: u32 },
-    /// The node is on the list of refused nodes.
+    /// The node is on the list of refused nodes. A transport that is isolated, and so admits no peer yet, reports this for every node.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
     /// The peer does not match the cluster's list of nodes, which binds each node id to one data directory. See
@@ -96,7 +96,8 @@ pub enum Error {
     /// The memory budget for partly received frames is exhausted; see [`crate::Config::receive_bytes`].
     #[error("unfinished frames of peers take all the memory that is set aside for them")]
     Overloaded,
-    /// This node or the peer has refused the connection, for the given reason. If it was the peer, the peer's log has the details.
+    /// The connection was refused for the given reason. The message names the peer, but either end may have refused. If it was the
+    /// peer, the peer's log has the details.
     #[error("the peer refused the handshake: {0}")]
     Refused(&'static str),
     /// The peer cannot accept a snapshot now, because it is already receiving as many as it allows.
@@ -109,6 +110,7 @@ pub enum Error {
 
 impl From<std::io::Error> for Error {
     fn from(error: std::io::Error) -> Self {
+        // A TLS stream wraps its TLS errors in I/O errors.
         let tls = error.get_ref().and_then(|error| error.downcast_ref());
         match tls {
             Some(error) => Self::Tls(TlsError::clone(error)),
@@ -137,7 +139,7 @@ fn advice(error: &TlsError) -> &'static str {
 }
 
 impl Error {
-    /// Whether the error persists until an operator acts.
+    /// Whether the error is likely to persist until an operator acts. Such an error is logged as a warning.
     pub(crate) fn needs_operator(&self) -> bool {
         matches!(
             self,

@@ -5,14 +5,14 @@
 //! and have their own lists in the meta section.
 //!
 //! ```text
-//! header: u32 meta bytes | u32 block bytes | u32 crc32 of the lengths and the meta | u32 version
+//! header: u32 meta bytes | u32 block bytes | u32 crc32 of these two lengths and the meta | u32 version
 //! meta:   u32 heartbeats  × {u32 group, u64 term, u64 commit, u64 read round}     28 bytes each
 //!         u32 responses   × {u32 group, u64 term, u64 read round}                 20 bytes each
 //!         u32 messages    × see [`crate::codec`]
 //! blocks: back to back; each block has its own checksum, so the frame's checksum omits them
 //! ```
-//! The *read round* is a counter that a response echoes, so that the leader knows which reads it confirms (Raft thesis §6.4).
-//! A frame without messages is a ping.
+//! The *body* is everything after the header. The *read round* is a counter that a heartbeat response echoes, so that the leader knows
+//! which reads the response confirms (Raft thesis §6.4). A frame without messages is a ping.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -30,8 +30,10 @@ use crate::error::Error;
 pub const HEADER_BYTES: usize = 16;
 /// The maximum size of a frame's meta section, which holds the messages.
 pub const MAX_META_BYTES: usize = 8 << 20;
-/// The maximum total size of a frame's blocks. It leaves room for one block of the largest size after `MAX_META_BYTES` of others.
+/// The maximum size of all blocks of a frame together. One block of the largest size (`MAX_BLOCK_BYTES`) still fits into a frame that
+/// already holds 8 MiB of other blocks.
 pub const MAX_BLOCKS_BYTES: usize = MAX_BLOCK_BYTES + MAX_META_BYTES;
+/// The version of the frame format, which is independent of the protocol version in the handshake.
 const VERSION: u32 = 1;
 /// The size of the three counts in the meta section: of heartbeats, responses and other messages.
 const COUNTS_BYTES: usize = 12;
@@ -64,12 +66,16 @@ pub struct FrameFull;
 /// Collects messages into one frame, which never exceeds the receiver's limits.
 #[derive(Debug, Default)]
 pub struct FrameBuilder {
+    /// The encoded heartbeats.
     heartbeats: BytesMut,
+    /// The encoded heartbeat responses.
     responses: BytesMut,
-    /// All messages other than heartbeats and their responses.
-    messages: BytesMut,
-    message_count: usize,
+    /// The encoded messages other than heartbeats and their responses.
+    other_messages: BytesMut,
+    /// The number of messages in `other_messages`. The other two lists have a fixed size per message, and need no count.
+    other_count: usize,
     blocks: Vec<Bytes>,
+    /// The total size of `blocks`.
     block_bytes: usize,
     /// The output buffer. Its memory is reused once the finished frames have been sent.
     frame: BytesMut,
@@ -86,7 +92,7 @@ impl FrameBuilder {
     pub fn push(&mut self, item: &Item) -> Result<(), FrameFull> {
         // Save the current lengths, so that the message can be removed again if it exceeds a limit.
         let (heartbeats, responses) = (self.heartbeats.len(), self.responses.len());
-        let (messages, message_count) = (self.messages.len(), self.message_count);
+        let (others, other_count) = (self.other_messages.len(), self.other_count);
         let (blocks, block_bytes) = (self.blocks.len(), self.block_bytes);
         self.put(item);
         if self.meta_bytes() <= MAX_META_BYTES && self.block_bytes <= MAX_BLOCKS_BYTES {
@@ -94,8 +100,8 @@ impl FrameBuilder {
         }
         self.heartbeats.truncate(heartbeats);
         self.responses.truncate(responses);
-        self.message_count = message_count;
-        self.messages.truncate(messages);
+        self.other_count = other_count;
+        self.other_messages.truncate(others);
         self.blocks.truncate(blocks);
         self.block_bytes = block_bytes;
         Err(FrameFull)
@@ -118,11 +124,12 @@ impl FrameBuilder {
                 }
             }
             _ => {
-                let before = self.blocks.len();
-                self.messages.reserve(TYPICAL_MESSAGE_BYTES);
-                codec::encode(item, &mut self.messages, &mut self.blocks);
-                self.block_bytes += self.blocks[before..].iter().map(Bytes::len).sum::<usize>();
-                self.message_count += 1;
+                let first_new = self.blocks.len();
+                self.other_messages.reserve(TYPICAL_MESSAGE_BYTES);
+                codec::encode(item, &mut self.other_messages, &mut self.blocks);
+                let new_blocks = &self.blocks[first_new..];
+                self.block_bytes += new_blocks.iter().map(Bytes::len).sum::<usize>();
+                self.other_count += 1;
             }
         }
     }
@@ -133,7 +140,7 @@ impl FrameBuilder {
     }
 
     fn meta_bytes(&self) -> usize {
-        COUNTS_BYTES + self.heartbeats.len() + self.responses.len() + self.messages.len()
+        COUNTS_BYTES + self.heartbeats.len() + self.responses.len() + self.other_messages.len()
     }
 
     /// Returns the frame as the pieces to write, in order: the header with the meta section, then each block.
@@ -154,13 +161,13 @@ impl FrameBuilder {
     )]
     pub(crate) fn drain(&mut self, copy_below_bytes: usize, mut on_piece: impl FnMut(Bytes)) {
         let meta_bytes = self.meta_bytes();
-        let copied = self
+        let copied_sizes = self
             .blocks
             .iter()
             .map(Bytes::len)
             .filter(|bytes| *bytes < copy_below_bytes);
         let frame = &mut self.frame;
-        frame.reserve(HEADER_BYTES + meta_bytes + copied.sum::<usize>());
+        frame.reserve(HEADER_BYTES + meta_bytes + copied_sizes.sum::<usize>());
         frame.put_u32_le(u32::try_from(meta_bytes).expect("bounded by MAX_META_BYTES"));
         frame.put_u32_le(u32::try_from(self.block_bytes).expect("bounded by MAX_BLOCKS_BYTES"));
         frame.put_u32_le(0); // the checksum is filled in below
@@ -171,12 +178,13 @@ impl FrameBuilder {
                 &mut self.heartbeats,
             ),
             (self.responses.len() / RESPONSE_BYTES, &mut self.responses),
-            (self.message_count, &mut self.messages),
+            (self.other_count, &mut self.other_messages),
         ] {
             frame.put_u32_le(u32::try_from(count).expect("bounded by MAX_META_BYTES"));
             frame.put_slice(list);
             list.clear();
         }
+        // Bytes 0..8 of the header are the two lengths, and 8..12 are the checksum. Only the meta section follows the header so far.
         let crc = checksum(&frame[0..8], &frame[HEADER_BYTES..]);
         frame[8..12].copy_from_slice(&crc.to_le_bytes());
         for block in self.blocks.drain(..) {
@@ -192,7 +200,7 @@ impl FrameBuilder {
         if !frame.is_empty() {
             on_piece(frame.split().freeze());
         }
-        (self.message_count, self.block_bytes) = (0, 0);
+        (self.other_count, self.block_bytes) = (0, 0);
     }
 }
 
@@ -230,20 +238,23 @@ pub(crate) fn decode_body_as<T>(
         return Err(Error::Malformed("cut short"));
     }
     let mut meta = body.split_to(header.meta_bytes);
-    let length = |bytes: usize| {
+    let mut blocks = body;
+    // The checksum covers the two lengths as they were encoded. A length that does not fit into a `u32` cannot match it.
+    let encode_length = |bytes: usize| {
         u32::try_from(bytes)
             .map(u32::to_le_bytes)
             .map_err(|_| Error::Checksum)
     };
-    let lengths = [length(header.meta_bytes)?, length(header.block_bytes)?];
+    let lengths = [
+        encode_length(header.meta_bytes)?,
+        encode_length(header.block_bytes)?,
+    ];
     if checksum(lengths.as_flattened(), &meta) != header.crc {
         return Err(Error::Checksum);
     }
-    let mut items = Vec::with_capacity(
-        (meta.len() / HEARTBEAT_BYTES)
-            .min(MAX_RESERVED_ITEMS)
-            .next_power_of_two(),
-    );
+    // The capacity is only an estimate, which assumes that all messages have the size of a heartbeat.
+    let estimated_items = (meta.len() / HEARTBEAT_BYTES).min(MAX_RESERVED_ITEMS);
+    let mut items = Vec::with_capacity(estimated_items.next_power_of_two());
     // `take_count` reads a list's count. It fails if the remaining bytes cannot hold that many items of the given size.
     for _ in 0..codec::take_count(&mut meta, HEARTBEAT_BYTES)? {
         items.push(convert(Item {
@@ -266,9 +277,9 @@ pub(crate) fn decode_body_as<T>(
     }
     // The shortest message has 13 bytes: a u32 group, a u64 term and a u8 kind.
     for _ in 0..codec::take_count(&mut meta, 13)? {
-        items.push(convert(codec::decode(&mut meta, &mut body)?));
+        items.push(convert(codec::decode(&mut meta, &mut blocks)?));
     }
-    if meta.is_empty() && body.is_empty() {
+    if meta.is_empty() && blocks.is_empty() {
         Ok(items)
     } else {
         Err(Error::Malformed("bytes after the last message"))
