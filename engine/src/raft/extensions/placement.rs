@@ -26,8 +26,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its node must also have
-    /// the highest `election_priority`, which is 0.
+    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its node must also be
+    /// among those that campaign first: `election_priority` is a rank, and 0 is the first one.
     pub(crate) fn should_request_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -47,12 +47,13 @@ impl Group {
     }
 
     /// Whether this replica has transferred the leadership away since its start, or since [`Self::clear_transfer_record`].
+    /// A transfer for placement, which a `LeadershipRequest` begins, does not count.
     pub(crate) fn has_transferred_leadership(&self) -> bool {
         self.transferred_away_in != Term::ZERO
     }
 
-    /// Offers the leadership to a random voter that may lead. No offer is made while such a voter is unreachable, because an uneven
-    /// distribution of the leaders is expected then.
+    /// Offers the leadership to a random voter that may lead. No offer is made while any such voter is unreachable, because the
+    /// remaining nodes must then lead more groups than usual.
     pub(crate) fn offer_leadership(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -71,7 +72,7 @@ impl Group {
         }
     }
 
-    /// Requests the leadership, if this replica is the preferred leader and should lead.
+    /// Requests the leadership if [`Self::should_request_leadership`] holds.
     pub(in crate::raft) fn request_leadership_if_preferred(&mut self) {
         if self.should_request_leadership() {
             self.request_leadership();
@@ -82,8 +83,8 @@ impl Group {
     pub(crate) fn request_leadership(&mut self) {
         // The follower checks its applied index itself, because the leader knows only the follower's match index.
         // "Caught up" has the same margin here as for the promotion of a learner: `PROMOTION_LAG` entries.
-        let is_ready =
-            self.may_campaign() && self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
+        let has_applied_enough = self.log.commit().0 <= self.log.applied().0 + PROMOTION_LAG;
+        let is_ready = self.may_campaign() && has_applied_enough;
         if let Some(leader) = self.leader.filter(|_| is_ready) {
             self.send(leader, Rpc::LeadershipRequest);
         }
@@ -97,7 +98,7 @@ impl Group {
         let commit = self.log.commit();
         // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the log as it was
         // a few ticks ago. The leader already samples its last index every `WITNESS_DELAY_TICKS` to pace its appends to witnesses.
-        // This check reuses the older of its two samples.
+        // This check reuses the older of its two samples, which exists once it has led for two such intervals.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         let is_caught_up = |peer: &Progress| {
@@ -111,7 +112,8 @@ impl Group {
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            // This field marks a transfer for placement, after which this replica may still request the leadership back.
+            // `preferred_transferee` marks a transfer for placement, also one that follows an offer. This replica may request the
+            // leadership back after such a transfer.
             leader.preferred_transferee = Some(from);
             leader.offered_to = None;
         }

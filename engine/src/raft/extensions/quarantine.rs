@@ -18,7 +18,8 @@
 //!    `RemovalNotice`.
 //! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! Messages can be lost, so the replica repeats steps 2 and 3 periodically. One such repetition is a *round*.
+//! Messages can be lost, so the replica sends its requests in periodic *rounds*. Each round repeats step 3. It repeats step 2 as well,
+//! but less often once the first notice has arrived (`ROUNDS_PER_PROPOSAL`).
 //!
 //! The procedure is safe because the other members commit the removal without this replica. Every later election thus needs the vote
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
@@ -46,11 +47,13 @@ const ROUNDS_PER_PROPOSAL: u32 = 4;
 pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     latest_leader: Option<(Term, NodeId)>,
-    /// The highest commit index in any barrier response. The proposal of the removal carries this index, and the leader refuses the
-    /// proposal if the membership has changed at a later index.
+    /// The highest commit index in any barrier response. The barrier itself is the lowest one.
+    ///
+    /// The proposal of the removal carries this index, and the leader refuses the proposal if the membership has changed at a later
+    /// index.
     highest_barrier_index: Index,
-    /// The rounds of membership requests so far.
-    request_rounds: u32,
+    /// The number of rounds so far. The first round begins when the replica has its barrier.
+    rounds: u32,
     /// The role and address with which a rolled-back replica will rejoin. [`Group::take_rollback`] passes them to the node.
     rejoin_as: Option<Member>,
 }
@@ -78,7 +81,7 @@ impl Group {
         self.learn_addresses(reported);
     }
 
-    /// Returns the role and address with which the replica must rejoin, if it has just detected its rollback.
+    /// Returns the role and address with which a rolled-back replica must rejoin. Only the first call after the rollback gets them.
     pub(crate) fn take_rollback(&mut self) -> Option<Member> {
         self.lifecycle.quarantine_mut()?.rejoin_as.take()
     }
@@ -87,7 +90,7 @@ impl Group {
     ///
     /// The node may have left the group and rejoined it earlier, and a quarantined replica may have forgotten that. A lagging peer
     /// could then report the earlier removal. The barrier lies after any such rejoin, so a notice counts only if its sender has
-    /// applied the log up to the barrier.
+    /// applied the log up to the barrier. No notice counts while the barrier is unknown.
     pub(in crate::raft) fn notice_may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_quarantined() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }
@@ -99,7 +102,7 @@ impl Group {
         };
         let (from, term) = (sender.node, sender.term);
         match rpc {
-            // Only a leader sends messages of this scope.
+            // Only a leader sends messages of this scope. The replica remembers the sender, unless it knows a leader of a later term.
             _ if rpc.scope() == Scope::Leader
                 && quarantine
                     .latest_leader
@@ -125,8 +128,8 @@ impl Group {
         }
     }
 
-    /// Sends the next round of requests for this replica's removal. The replica first requests only its barrier. Once it has that,
-    /// it proposes the removal, and asks its peers for their membership.
+    /// Requests the barrier while the replica lacks it. After that, each call is one round: it proposes this replica's removal if that
+    /// is due, and asks the peers for their membership.
     pub(in crate::raft) fn request_own_removal(&mut self) {
         let Some(quarantine) = self.lifecycle.quarantine() else {
             return;
@@ -150,9 +153,10 @@ impl Group {
             return;
         };
         let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
-        let request_rounds = quarantine.request_rounds;
-        quarantine.request_rounds += 1;
-        let is_proposal_round = request_rounds.is_multiple_of(ROUNDS_PER_PROPOSAL);
+        let round = quarantine.rounds;
+        quarantine.rounds += 1;
+        let is_proposal_round = round.is_multiple_of(ROUNDS_PER_PROPOSAL);
+        let precedes_proposal_round = (round + 1).is_multiple_of(ROUNDS_PER_PROPOSAL);
         let notices = self.lifecycle.removal_notices();
         let has_notices = notices.is_some_and(RemovalNotices::has_reports);
         if is_proposal_round || !has_notices {
@@ -165,10 +169,11 @@ impl Group {
                 expected: Some(highest_barrier_index),
                 ..ConfChange::new(Transition::Auto, remove)
             };
+            // The barrier's nonce also serves as the proposal's request id.
             self.forward_conf_change(to, /* request */ nonce, change);
         }
-        if (request_rounds + 1).is_multiple_of(ROUNDS_PER_PROPOSAL) {
-            // The next round repeats the proposal, which needs a newer `highest_barrier_index` if the membership has changed.
+        if precedes_proposal_round {
+            // The responses raise `highest_barrier_index`. The next proposal needs that if the membership has changed meanwhile.
             self.request_barrier(peers.clone());
         }
         for peer in peers {

@@ -6,6 +6,7 @@
 //!    heartbeats.
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
 //! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
+//!    A `WakeUp` is a message whose purpose is to wake its receiver.
 //!
 //! Two public names say "rest" for quiescence. `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. `Message::Rest`
 //! is the public form ([`Message`]) of the internal `Rpc::Quiesce` ([`Rpc`]).
@@ -71,7 +72,7 @@ pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
     /// The leader that has quiesced this follower. It stays set when the follower wakes, until that leader sends another message or
-    /// the election timer restarts.
+    /// the election timer restarts. `check_leader_silence` watches this node meanwhile.
     pub leader: Option<NodeId>,
     /// On a leader, the ticks since the last input that wakes a replica, such as a client's request.
     pub idle_ticks: u32,
@@ -141,7 +142,7 @@ impl Group {
                 envelope.message,
                 Message::HeartbeatResponse { .. } | Message::Rest { .. }
             ),
-            // A lost connection concerns a follower only if it is the connection to the leader.
+            // Any lost connection wakes a leader. A follower wakes only if it has lost the connection to its leader.
             Input::PeerDown(node) => {
                 !matches!(self.role, Role::Leader(_)) && self.leader != Some(*node)
             }
@@ -165,9 +166,8 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             leader.reads.on_activity();
         }
-        if std::mem::take(&mut self.quiescence.remaining_ticks) > 0
-            && let Some(leader) = leader_to_wake.filter(|&leader| leader != self.node)
-        {
+        let was_quiesced = std::mem::take(&mut self.quiescence.remaining_ticks) > 0;
+        if was_quiesced && let Some(leader) = leader_to_wake.filter(|&leader| leader != self.node) {
             self.send(leader, Rpc::WakeUp); // The leader's next heartbeat serves as the response.
         }
     }
@@ -203,7 +203,8 @@ impl Group {
             .collect()
     }
 
-    /// Returns the wake-up messages of a replica that is being deleted.
+    /// Returns the wake-up messages that a replica must send before it is deleted: those that it has queued and, on a leader, one for
+    /// each peer.
     pub(crate) fn wake_ups_at_deletion(&mut self) -> Vec<Envelope> {
         self.wake_peers(|_, _| true);
         self.unsent_wake_ups().cloned().collect()
@@ -223,8 +224,9 @@ impl Group {
     /// Sends a `WakeUp` to each of a leader's peers for which `is_selected` holds, if quiescence is enabled.
     pub(in crate::raft) fn wake_peers(&mut self, is_selected: impl Fn(&Self, NodeId) -> bool) {
         let peers = self.progress().map(|(id, _)| id);
-        let may_be_quiesced = |id: &NodeId| self.limits.rest_ticks > 0 && is_selected(self, *id);
-        for peer in peers.filter(may_be_quiesced).collect::<Vec<_>>() {
+        let is_enabled = self.limits.rest_ticks > 0;
+        let needs_wake_up = |id: &NodeId| is_enabled && is_selected(self, *id);
+        for peer in peers.filter(needs_wake_up).collect::<Vec<_>>() {
             self.send(peer, Rpc::WakeUp);
         }
     }
@@ -269,7 +271,8 @@ impl Group {
             && self.configuration.votes(self.node)
             && self.has_all_incarnations() // the id of each member's data directory is recorded
             && !self.cannot_apply();
-        // `survivors` is set during a forced recovery from the loss of a quorum.
+        // `survivors` is set during a forced recovery from the loss of a quorum. `is_leaving` is set while a pending change takes this
+        // leader's vote away.
         let keeps_leadership =
             leader.transferee.is_none() && leader.survivors.is_none() && !leader.is_leaving;
         if !is_enabled_and_idle || !keeps_leadership {
@@ -277,7 +280,7 @@ impl Group {
         }
         // An up-to-date peer has the whole log, is reachable, and has responded to a heartbeat sent after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
-            peer.is_caught_up(last)
+            peer.is_active_with_whole_log(last)
                 && leader.reads.has_heartbeat_response_after_activity(id)
                 && !peer.is_cut_off()
         };
@@ -305,12 +308,14 @@ impl Group {
     ///
     /// A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
-        // A follower does not quiesce under a new leader, or under one that was reported down. Otherwise:
+        // The sender is *unconfirmed* if this follower did not know it as the leader yet, or if it was reported down. The follower
+        // does not quiesce then. Otherwise:
         // 1. The leader's node dies.
         // 2. `PeerDown` overtakes its last `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
         let is_leader_unconfirmed = self.leader != Some(from) || self.election.is_leader_down;
-        // Newer entries have overtaken the `Quiesce`. One of them may remove this replica, and no leader would wake it after that.
+        // A leader quiesces only when its whole log is committed, so a longer log here shows that newer entries have overtaken the
+        // `Quiesce`. One of them may remove this replica, and no leader would wake it after that.
         let is_stale = commit < self.log.last();
         self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
@@ -319,18 +324,19 @@ impl Group {
         // The follower commits only as far as its log is known to match the leader's.
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // The follower stays awake and responds in three cases:
-        // - Its state machine has lost its data and needs a snapshot. That does not apply if it has halted, and can apply nothing.
-        // - It is not known to have the whole committed log.
-        // - The leader is unconfirmed, or the `Quiesce` is stale.
-        if self.log.needs_snapshot() && !self.log.is_halted() {
+        // A state machine halts at an entry that it cannot apply. It then requests no snapshot, even if it lacks its data.
+        let wants_snapshot = self.log.needs_snapshot() && !self.log.is_halted();
+        let may_lack_committed_entries = commit > commit_limit;
+        // In the first three cases, the follower stays awake, and its response wakes the leader.
+        if wants_snapshot {
             self.request_snapshot(from);
-        } else if commit > commit_limit {
+        } else if may_lack_committed_entries {
             let own_commit = self.log.commit();
             self.acknowledge_up_to(from, own_commit);
         } else if is_leader_unconfirmed || is_stale {
             self.send(from, Rpc::WakeUp);
         } else {
+            // The follower takes the longer of the leader's period and its own, so that the leader wakes first.
             self.quiescence.remaining_ticks =
                 ticks.max(self.limits.rest_ticks).min(MAX_QUIESCENCE_TICKS);
             self.quiescence.leader = Some(from);
@@ -352,7 +358,7 @@ fn should_wake_leader(leader: NodeId, input: &Input) -> bool {
 
 impl Progress {
     /// Whether the peer has the log up to `last`, has responded recently, and needs no snapshot.
-    fn is_caught_up(&self, last: Index) -> bool {
+    fn is_active_with_whole_log(&self, last: Index) -> bool {
         self.state == ProgressState::Replicate
             && self.matched == last
             && self.recent_active
@@ -380,13 +386,15 @@ impl Group {
             _ => false,
         };
         self.wake_for(input);
-        if self.is_quiesced() || !self.limits.pre_vote || self.limits.reads != ReadMode::Index {
+        // An early campaign could depose a healthy leader without a pre-vote. A read lease relies on the full election timeout.
+        let may_campaign_early = self.limits.pre_vote && self.limits.reads == ReadMode::Index;
+        if self.is_quiesced() || !may_campaign_early {
             return;
         }
         // The election timer restarts with this replica's delay in the failover order. The replica may already have timed out and sent
         // a pre-vote since it woke. It still takes its turn, because the other voters ignored that pre-vote while they had a leader.
         self.quiescence.leader = None;
-        self.election.is_leader_down = self.leader.is_some();
+        self.election.is_leader_down = self.leader.is_some(); // A replica that has timed out has already forgotten its leader.
         self.election.elapsed = 0;
         self.election.timeout = self.failover_delay_ticks(leader);
         if is_peer_campaigning {
@@ -401,7 +409,7 @@ impl Group {
         }
     }
 
-    /// Wakes the other voters that may lead. One of them is first in the failover order, and may still be quiesced.
+    /// Wakes the other voters that may replace `leader`. One of them is first in the failover order, and may still be quiesced.
     fn wake_voters(&mut self, leader: NodeId) {
         for peer in self.configuration.all() {
             if peer != self.node && peer != leader && self.configuration.may_lead(peer) {

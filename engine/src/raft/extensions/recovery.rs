@@ -1,4 +1,5 @@
 //! Quorum recovery: an operator shrinks a group that has permanently lost its quorum to the remaining members, the **survivors**.
+//! All other members are the **lost** members, even if their nodes still run.
 //!
 //! This is outside Raft's guarantees. Entries that only the lost members had are gone, even if they were committed. Lost members
 //! that return with their old data may form a second group. A recovery therefore runs only at an operator's request, on the
@@ -50,7 +51,7 @@ pub(in crate::raft) fn recovery_count(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
 
-/// The state of a replica as the operator has seen it when deciding on a quorum recovery.
+/// A replica's membership and last entry, as the operator has seen them when deciding on a quorum recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoveryBasis {
     /// The [index](crate::raft::membership::Membership::index) of the replica's applied membership.
@@ -91,7 +92,7 @@ pub enum RecoveryRefusal {
 }
 
 impl Group {
-    /// Returns the state that an operator must confirm for a quorum recovery on this replica.
+    /// Returns the facts that an operator must confirm for a quorum recovery on this replica.
     pub(crate) fn recovery_basis(&self) -> RecoveryBasis {
         RecoveryBasis {
             membership: self.membership.index,
@@ -99,8 +100,7 @@ impl Group {
         }
     }
 
-    /// Checks whether this replica may recover the group with only these members. `basis` is the state that the operator has
-    /// confirmed.
+    /// Checks whether this replica may recover the group with only these members. `basis` is what the operator has confirmed.
     ///
     /// # Errors
     /// Each variant of [`RecoveryRefusal`] says what to do instead.
@@ -121,10 +121,10 @@ impl Group {
             return Err(RecoveryRefusal::NotASurvivor);
         }
         // A recovery is refused if the other survivors can elect a leader without this node. Such a leader could overwrite the entries
-        // that the recovery commits, and its election may be running without this node's knowledge. One way to reach this state is
-        // a crash just before the end of an earlier recovery.
+        // that the recovery commits, and its election may be running without this node's knowledge. This can happen, for example,
+        // after a crash just before the end of an earlier recovery.
         //
-        // `halves` are the two voter sets of a joint configuration. A recovery is also refused if all voters are survivors.
+        // A recovery is also refused if all voters are survivors. `halves` are the two voter sets of a joint configuration.
         let halves = self.configuration.halves();
         let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
@@ -138,16 +138,16 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        // This node has lost the state too if the group has recorded another incarnation (data directory id) for it, as after a wipe.
+        // A replica also lacks the state if the group has recorded another incarnation (data directory id) for its node, as after a wipe.
         if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
         // `next` is the configuration that results from a change in the log that is not applied yet.
-        let next = self.pending_configuration();
-        if next.is_some_and(|(_, next)| !next.contains(self.node)) {
+        let pending = self.pending_configuration();
+        if pending.is_some_and(|(_, next)| !next.contains(self.node)) {
             return Err(RecoveryRefusal::Leaving);
         }
-        // These checks use the applied membership, so it must include all committed changes.
+        // The checks above use the applied membership, so no committed change may still wait to be applied.
         if self.log.has_waiting_conf_change(self.applied_conf_index) {
             return Err(RecoveryRefusal::Changing);
         }
@@ -160,7 +160,8 @@ impl Group {
         Ok(())
     }
 
-    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it.
+    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it. The caller must have checked the operator's
+    /// basis, because the check here uses the current one.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.recovery_basis()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
@@ -180,16 +181,7 @@ impl Group {
         Term(self.hard_state.term.0 + TERM_LEAP)
     }
 
-    /// Handles a message during the pre-vote of a recovery, and returns whether it has consumed the message. A survivor's own
-    /// campaign does not end that pre-vote.
-    ///
-    /// The term advances only after the pre-vote. Otherwise:
-    ///
-    /// 1. A recovery on replica A fails, and A keeps the high term.
-    /// 2. A second recovery, on replica B, excludes A.
-    /// 3. A returns, and other excluded members elect it. Two groups now exist.
-    /// 4. The group whose term shows more recoveries (`recovery_count`) normally takes precedence. Here both terms show one recovery,
-    ///    so both groups stop serving.
+    /// Handles a message during the pre-vote of a recovery, and returns whether it has consumed the message.
     pub(in crate::raft) fn intercept_in_recovery_pre_vote(
         &mut self,
         from: NodeId,
@@ -200,6 +192,7 @@ impl Group {
             return false;
         }
         match *rpc {
+            // A granted pre-vote carries the term that was requested. A refusal carries the survivor's own term.
             Rpc::PreVoteResponse { granted: true } if term == self.recovery_term() => {
                 self.count_survivor_vote(from, /* granted */ true);
             }
@@ -209,13 +202,22 @@ impl Group {
                     self.follow_term(term, None); // The next attempt starts from this term.
                 }
             }
-            // All other messages are dropped, except those that are valid in any term.
+            // The caller handles the messages that are valid in any term. All others are dropped, so that a survivor's own campaign
+            // does not end this pre-vote.
             _ => return rpc.scope() != Scope::AnyTerm,
         }
         true
     }
 
     /// Enters the recovery's term and requests the votes, after all survivors have granted the pre-vote.
+    ///
+    /// The term advances only after the pre-vote. Otherwise:
+    ///
+    /// 1. A recovery on replica A fails, and A keeps the high term.
+    /// 2. A second recovery, on replica B, excludes A.
+    /// 3. A returns, and other excluded members elect it. Two groups now exist.
+    /// 4. The group whose term shows more recoveries (`recovery_count`) normally takes precedence. Here both terms show one recovery,
+    ///    so both groups stop serving.
     fn enter_recovery_term(&mut self, survivors: BTreeSet<NodeId>) {
         self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
@@ -263,7 +265,7 @@ impl Group {
         missing.map(|id| id.get()).collect()
     }
 
-    /// Counts a survivor's vote. Any refusal ends the recovery.
+    /// Counts a survivor's pre-vote or vote, and takes the next step once all survivors have granted it. Any refusal ends the recovery.
     ///
     /// A witness's refusal counts too, because the witness may know a committed entry that this replica would replace.
     pub(in crate::raft) fn count_survivor_vote(&mut self, from: NodeId, granted: bool) {
@@ -292,6 +294,7 @@ impl Group {
             return false;
         };
         let timeout_ticks = u64::from(SURVIVOR_TIMEOUTS * self.limits.election_ticks);
+        // `leader.ticks` counts from the election. `since` is `None`, and no peer is silent, until the timeout has passed once.
         let since = leader.ticks.checked_sub(timeout_ticks);
         let is_silent = |peer: &Progress| since.is_some_and(|since| !peer.is_heard_since(since));
         let Some((node, _)) = self.progress().find(|(_, peer)| is_silent(peer)) else {
@@ -351,10 +354,10 @@ impl Group {
             && is_within_first_timeout
     }
 
-    /// Returns the last index that the survivors may commit without a quorum, or `None` if they are a quorum already.
+    /// Returns the last index that the survivors may commit although they are no quorum, or `None` if they are a quorum already.
     ///
-    /// The limit is the index of the configuration change that makes them a quorum, or the last index while the log has no such
-    /// change. Entries after that change need a normal quorum. Otherwise:
+    /// The limit is the end of the log, until the log has the configuration change that makes the survivors a quorum. From then on,
+    /// the limit is that change, and later entries need a normal quorum. Otherwise:
     ///
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.
@@ -386,7 +389,8 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        if leader.survivors.is_none() || !self.may_append_conf_change() {
+        let leads_recovery = leader.survivors.is_some();
+        if !leads_recovery || !self.may_append_conf_change() {
             return;
         }
         if let Some(change) = self.next_recovery_change() {
@@ -413,7 +417,8 @@ impl Group {
         }
         let change = if self.configuration.votes(self.node) {
             let mut members = self.membership.members.keys();
-            Change::Remove(*members.find(|id| !survivors.contains(id))?)
+            let lost_member = members.find(|id| !survivors.contains(id))?;
+            Change::Remove(*lost_member)
         } else {
             Change::Voter(self.node)
         };

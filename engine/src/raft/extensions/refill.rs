@@ -1,6 +1,7 @@
 //! How a replica behaves while it cannot apply committed entries, and how its state machine gets usable data again (is *refilled*).
 //!
-//! In this file, the *state* is the state machine's data, and not the term, the vote or the log.
+//! In this file, the *state* is the state machine's data, and not the term, the vote or the log. A *witness* is a member that votes
+//! but stores no data, so it has no state either.
 //!
 //! | Cause | Remedy |
 //! |---|---|
@@ -27,6 +28,9 @@
 //! 3. The group has no leader, so the replica never gets a snapshot.
 //!
 //! A leader with unreadable entries cannot replicate them, so it steps down if no follower has them, or if its transfer fails.
+//!
+//! The code uses two indexes of the log. `applying()` is the last entry that was read and *queued* for the state machine.
+//! `unreadable()` is the last entry that is known to be unreadable, or zero for none.
 
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
@@ -36,7 +40,8 @@ use crate::shortage::is_shortage;
 use crate::traits::LogError;
 use crate::types::Index;
 
-/// Election timeouts without a leader after which a replica without a usable state campaigns.
+/// Election timeouts without a leader after which a replica without a usable state campaigns. A leader that cannot apply also tries
+/// another transferee at this interval.
 const LAST_RESORT_TIMEOUTS: u32 = 5;
 
 /// Consecutive failed reads of the log after which the entries count as unreadable.
@@ -50,6 +55,7 @@ impl Group {
     pub(in crate::raft) fn on_state_lost(&mut self, local_snapshot: Option<Snapshot>) {
         self.log.mark_state_lost();
         let is_usable = |snapshot: &Snapshot| {
+            // `state_floor` is the last entry that is compacted or unreadable.
             (self.log.state_floor()..=self.log.last()).contains(&snapshot.index)
         };
         if let Some(snapshot) = local_snapshot.filter(is_usable) {
@@ -58,16 +64,15 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Discards the entries that this replica has received while it was a witness, a member that votes but stores no data.
-    /// `added_at` is the index of the change that has added it again, as a member with data.
+    /// Discards the entries that this replica has received while it was a witness. `added_at` is the index of the change that has
+    /// added it again, as a member with data.
     ///
     /// Those entries have no payloads, so no state can be built from them. After a restart, the log then starts beyond the applied
     /// index, which shows that the state is lost.
     pub(crate) fn discard_witness_entries(&mut self, added_at: Index) {
-        // `applying` is the last entry that was queued for the state machine. A witness only skips the queued entries, so they can
-        // count as applied at once.
-        let skipped = added_at.min(self.log.applying());
-        self.log.on_applied(skipped.max(self.log.applied()));
+        // Only applied entries can be compacted. A witness does nothing with the queued entries, so they can count as applied at once.
+        let last_skipped = added_at.min(self.log.applying());
+        self.log.on_applied(last_skipped.max(self.log.applied()));
         self.on_compact(added_at);
     }
 
@@ -79,7 +84,8 @@ impl Group {
 
     /// Records that the entry at `index` cannot be read from the disk.
     pub(in crate::raft) fn on_unreadable(&mut self, index: Index) {
-        if self.log.on_unreadable(index) {
+        let is_new = self.log.on_unreadable(index);
+        if is_new {
             self.effects().unreadable = Some(index);
         }
     }
@@ -87,7 +93,7 @@ impl Group {
     /// Handles a failed read of the entries from `first` on. A persistent I/O error makes them unreadable, unless its cause is a
     /// shortage of resources, such as file descriptors.
     pub(in crate::raft) fn on_read_error(&mut self, error: &LogError, first: Index) {
-        let index = match error {
+        let unreadable_index = match error {
             LogError::Damaged { index, .. } => *index,
             LogError::Io(cause) if is_shortage(&**cause) => {
                 tracing::debug!(group = %self.id, %first, %error, "cannot read entries yet");
@@ -99,13 +105,14 @@ impl Group {
                 tracing::warn!(group = %self.id, %first, %error, "cannot read entries, will retry");
                 return;
             }
+            // None of these errors shows that a stored entry is damaged.
             LogError::Compacted { .. } | LogError::NotFound { .. } | LogError::Fenced(_) => {
                 tracing::error!(group = %self.id, %first, %error, "cannot read entries");
                 return;
             }
         };
         self.failed_reads = 0;
-        self.on_unreadable(index);
+        self.on_unreadable(unreadable_index);
     }
 
     /// Whether this replica cannot apply committed entries, because it has halted, needs a snapshot, or is restoring one.
@@ -124,16 +131,19 @@ impl Group {
     pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
         let mut unapplied = self.logged_configurations();
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
-        let lacks_state = self.is_witness_or_needs_snapshot() || will_be_witness;
+        let lacks_state_now = self.is_witness_or_needs_snapshot();
+        let lacks_state_now_or_soon = lacks_state_now || will_be_witness;
+        // Whether this replica is the only voter in `next` that may lead, which excludes witnesses.
         let is_only_data_voter = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
-        if !lacks_state || is_only_data_voter(&self.configuration) {
+        // No change can remove another voter with the state if the present configuration has none.
+        if !lacks_state_now_or_soon || is_only_data_voter(&self.configuration) {
             return false;
         }
         let is_uncommitted_up_to_last = |index: Index| self.log.commit() < index && index <= last;
-        if self.is_witness_or_needs_snapshot() && self.log.has_unscanned_entries() {
+        if lacks_state_now && self.log.has_unscanned_entries() {
             // After a restart, the stored entries are scanned for configuration changes. Until that scan ends, some changes may be
             // unknown, and so is the configuration that a later change leads to. Every uncommitted change then counts as unsafe.
             let mut known_changes = self.log.unapplied_conf_changes();
@@ -145,7 +155,7 @@ impl Group {
     }
 
     /// Whether the replica lacks the state, and has not yet scanned the uncommitted entries from before its restart. One of them may
-    /// remove the last voter with the state.
+    /// remove the last voter with the state. The result is false if an unreadable entry makes the scan impossible.
     pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
         let can_scan = self.log.unreadable() <= self.log.applied(); // The scan reads all unapplied entries.
         self.is_witness_or_needs_snapshot() && can_scan && self.log.has_unscanned_uncommitted()
@@ -158,7 +168,7 @@ impl Group {
 
     /// Whether this replica may campaign without a usable state. Both of these conditions must hold:
     /// - No other member has won an election in time.
-    /// - Any unreadable entries were already queued for the state machine. (`unreadable()` is the last such entry, or zero.)
+    /// - Any unreadable entries were queued for the state machine before they became unreadable.
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
@@ -169,7 +179,7 @@ impl Group {
     /// After a restart, the result is empty until the log has been scanned for such changes.
     pub fn waiting_conf_changes(&self) -> Vec<(Index, ConfChange)> {
         if self.log.has_unscanned_entries() {
-            return Vec::new(); // A skipped change would never be applied.
+            return Vec::new(); // The list could have a gap, and a change in that gap would never be applied.
         }
         let changes = self.log.unapplied_conf_changes();
         let is_waiting = |index| self.applied_conf_index < index && index <= self.log.commit();
@@ -196,28 +206,29 @@ impl Group {
             }
             return;
         }
-        // A halted follower ignores the transfer, and the leader cannot detect that. `rotation` grows with time, so that followers
-        // with equal logs are tried in turn.
+        // A halted follower ignores a transfer, and the leader does not know which followers have halted. `rotation` grows with time,
+        // so that followers with equal logs are tried in turn.
         let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
-        // The result is the follower's id with its match index.
+        // The transferee must have responded within the last election timeout, and must not wait for a snapshot itself.
+        // The result is the id and the match index of the most up-to-date such follower.
         let best_transferee = self.best_transferee(rotation, |peer| {
             peer.is_heard_since(since) && peer.state_missing.is_none()
         });
-        // Entries that are queued for the state machine were read already, so only the later ones matter.
-        let can_read_unqueued = self.log.applying() >= self.log.unreadable();
+        // A leader with an unreadable entry that is not queued yet steps down if it cannot transfer. Queued entries were read already.
+        let has_unreadable_unqueued = self.log.applying() < self.log.unreadable();
         // A transfer counts as ignored if `TimeoutNow` was sent, the peer has the whole log, and this replica still leads. A peer
         // ignores it after halting, or after applying a change that takes its vote away. Only an election helps then.
         let has_ignored_transfer = |matched| leader.timeout_now_sent && matched == self.log.last();
         match best_transferee {
-            Some((_, matched)) if !can_read_unqueued && has_ignored_transfer(matched) => {
+            Some((_, matched)) if has_unreadable_unqueued && has_ignored_transfer(matched) => {
                 self.become_follower(self.hard_state.term, None);
             }
             // The transferee must already have the unreadable entries, because this leader cannot send them.
             Some((transferee, matched)) if matched >= self.log.unreadable() => {
                 self.on_transfer(transferee);
             }
-            _ if !can_read_unqueued => self.become_follower(self.hard_state.term, None),
+            _ if has_unreadable_unqueued => self.become_follower(self.hard_state.term, None),
             _ => {} // The replica keeps leading, and tries again later.
         }
     }

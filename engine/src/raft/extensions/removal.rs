@@ -4,7 +4,7 @@
 //! [`Rpc::MembershipRequest`] to its peers when it has no leader, or is not in its own configuration. A peer that has applied a
 //! configuration without the replica responds with [`Rpc::RemovalNotice`]. A notice holds a **report**: the sender's membership, its
 //! applied index, and a summary of its log. Commit notices and history responses hold a report too, and count as a removal
-//! notice if its membership lacks the replica.
+//! notice if its membership lacks the replica. (Commit notices are described below, and history responses in `history.rs`.)
 //!
 //! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
 //!
@@ -18,7 +18,8 @@
 //!
 //! A notice may be outdated, because its sender has missed that the replica has joined again. The replica therefore ignores a sender
 //! whose applied index is below the last configuration change in the replica's own log. That check suffices, because a replica must
-//! have the change that added it before it acknowledges any later entry.
+//! have the change that added it before it acknowledges any later entry. After a restart, the replica must first **scan** its
+//! unapplied entries to find that change.
 //!
 //! # Voters that lack the commit index
 //!
@@ -83,12 +84,12 @@ pub(in crate::raft) struct RemovalNotices {
     pub(in crate::raft) senders: BTreeMap<NodeId, PeerLog>,
     /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
-    /// Whether a notice was ignored because the replica must first read its log, to find the configuration changes in it.
+    /// Whether a notice was ignored because the replica must first scan its log for configuration changes.
     needs_log_scan: bool,
 }
 
 impl RemovalNotices {
-    /// Whether the replica must read its log to find the configuration changes in it.
+    /// Whether the replica must scan its log for configuration changes before it can accept a notice.
     pub(in crate::raft) fn needs_log_scan(&self) -> bool {
         self.needs_log_scan
     }
@@ -126,9 +127,10 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        // A quarantined replica sends its own requests, and a new replica that waits to be added does not ask. A learner that waits
-        // for its promotion does ask: it may lack only the commit index, and be the only possible leader.
-        let is_exempt = self.is_quarantined() || (self.is_joining() && self.is_join_pending());
+        // A new replica that waits to be added does not ask. A learner that waits for its promotion has its snapshot, and does ask:
+        // it may lack only the commit index, and be the only possible leader.
+        let awaits_addition = self.is_joining() && self.is_join_pending();
+        let is_exempt = self.is_quarantined() || awaits_addition; // `quarantine.rs` sends the requests of a quarantined replica.
         // A replica also asks periodically while the group has not recorded its incarnation.
         let is_incarnation_check_due = self.tick_incarnation_check();
         if is_exempt || !(is_period_over || is_incarnation_check_due) {
@@ -155,12 +157,12 @@ impl Group {
         self.is_joining() || !self.configuration.contains(self.node)
     }
 
-    /// Responds to a `MembershipRequest`. A non-member gets a removal notice. A member gets a commit notice if this replica is a voter
-    /// without a leader, and no response otherwise.
+    /// Responds to a `MembershipRequest`. A sender outside the configuration gets a removal notice. A member gets a commit notice if
+    /// this replica is a voter without a leader, and no response otherwise.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // This function also handles `WakeUp`, which a failing peer sends as its last message. The sender must therefore respond
-            // to another heartbeat before an idle group may stop its heartbeats (`quiescence.rs`).
+            // The message may also be a `WakeUp`, which has the same wire form, and which a failing peer sends as its last message.
+            // The sender must therefore respond to another heartbeat before an idle group may stop its heartbeats (`quiescence.rs`).
             leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {
@@ -198,7 +200,8 @@ impl Group {
         peer_log: PeerLog,
     ) {
         let is_known_sender = self.leader == Some(from) || self.known_peers().contains(&from);
-        // A wiped node may know no current member. It also trusts a membership that has the same initial members as its own.
+        // A wiped initial member (a *founder*) may know no current member. It therefore also trusts an unknown sender whose membership
+        // has the same founders as its own.
         if !is_known_sender && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
@@ -219,7 +222,7 @@ impl Group {
             return;
         }
         // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
-        // log has been scanned.
+        // log has been scanned. The scan needs all unapplied entries, and `unreadable()` is the last entry that cannot be read, or zero.
         let can_scan = self.log.unreadable() <= self.log.applied();
         let needs_log_scan = can_scan && self.log.has_unscanned_entries();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
@@ -233,6 +236,7 @@ impl Group {
         }
         self.learn_addresses(membership);
         let removal_notices = self.lifecycle.removal_notices_mut();
+        // Only notices with the same, newest membership count together. A newer one restarts the count, and an older one is ignored.
         if removal_notices.senders.is_empty() || membership.index > removal_notices.newest.index {
             *removal_notices = RemovalNotices {
                 newest: membership.clone(),
@@ -250,27 +254,30 @@ impl Group {
     /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
     fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
         // A member needs a strictly newer membership, because the one that it has applied includes it. A non-member, or a replica
-        // whose incarnation is not the recorded one, also accepts a membership with the same index.
+        // whose incarnation is not the recorded one, also accepts a membership with the same index as its own.
         let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
             membership.index < self.membership.index
         } else {
             membership.index <= self.membership.index
         };
         let configuration = membership.configuration();
+        // A real membership has voters, and its sender has applied it.
         let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
-        let is_other_incarnation = membership.has_other_incarnation(self.node, self.incarnation);
+        let reports_other_incarnation =
+            membership.has_other_incarnation(self.node, self.incarnation);
         let lacks_this_replica =
-            is_valid && (is_other_incarnation || !configuration.contains(self.node));
-        // A new, empty replica can find an earlier incarnation of its node in the report. The report then concerns that earlier
-        // incarnation, and counts even if the replica waits to be added or the sender is behind.
-        let replaces_old_incarnation =
-            is_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
+            is_valid && (reports_other_incarnation || !configuration.contains(self.node));
+        // A new, empty replica can learn from this report that the group has recorded an earlier incarnation of its node. The report
+        // then concerns that incarnation, so the next two exceptions do not apply.
+        let reveals_old_incarnation =
+            reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
         // A replica that waits to be added expects to be missing from the membership.
         let awaits_addition =
-            self.is_join_pending() && !self.is_quarantined() && !replaces_old_incarnation;
-        // The sender has applied less than a leader has reported, so it may not know of this replica's addition yet.
+            self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
+        // A sender that has applied less than a leader has reported may not know of this replica's addition yet.
+        // `leader_reported_index` is `None` before the first message of a leader. No sender is behind then.
         let sender_is_behind = self.is_joining()
-            && !replaces_old_incarnation
+            && !reveals_old_incarnation
             && Some(applied) < self.lifecycle.leader_reported_index();
         // `notice_may_predate_rejoin` concerns a quarantined replica, which may have forgotten that it was removed and added again.
         if is_outdated
@@ -285,7 +292,7 @@ impl Group {
 
     /// Whether a [quorum recovery](super::recovery) lies between this replica's last entry and the term of the removal notices.
     ///
-    /// The senders of the notices may then lack some of its entries.
+    /// The senders of the notices may then lack some of its entries. The result is always false for a joining or quarantined replica.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
         let spans_recovery = |notices: &RemovalNotices| {
             recovery_count(notices.term) != recovery_count(self.log.last_term())
@@ -306,9 +313,11 @@ impl Group {
         let Some(notices) = self.lifecycle.removal_notices() else {
             return false;
         };
-        if self.log.last() == Index::ZERO || self.log.last_term() > self.term() {
-            // The log is empty, or the stored term was lost. Only a quarantined replica may still have data, in its state machine.
-            // That data is at risk if a quorum recovery lies between the replica's term and that of the notices.
+        let is_log_empty = self.log.last() == Index::ZERO;
+        let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
+        if is_log_empty || has_lost_term {
+            // Only a quarantined replica may still have data, in its state machine. That data is at risk if a quorum recovery lies
+            // between the replica's term and that of the notices. Term zero means that the replica has no term to compare.
             return self.is_quarantined()
                 && self.term() > Term::ZERO
                 && recovery_count(notices.term) != recovery_count(self.term());
@@ -367,13 +376,12 @@ impl Group {
     pub(in crate::raft) fn adopt_peer_commit(&mut self, from: NodeId, summary: &HistorySummary) {
         let (index, term) = summary.commit;
         let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
+        // A joining replica accepts no entries. A candidate in a quorum recovery would step down below, which would end the recovery.
         let may_adopt = !self.is_joining() && !self.is_recovery_candidate();
+        // A leader's commit index arrives with its appends and heartbeats instead.
         let is_from_non_leading_voter = self.configuration.votes(from) && !summary.leads;
-        if !(is_needed
-            && may_adopt
-            && is_from_non_leading_voter
-            && self.log.term(index) == Some(term))
-        {
+        let has_same_entry = || self.log.term(index) == Some(term);
+        if !(is_needed && may_adopt && is_from_non_leading_voter && has_same_entry()) {
             return;
         }
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {

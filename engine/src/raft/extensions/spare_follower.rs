@@ -32,13 +32,15 @@ impl Group {
             return None;
         };
         let (configuration, commit) = (&self.configuration, self.log.commit());
+        // `pending_conf_change` is an upper bound for the index of any unapplied configuration change.
+        let has_committed_beyond_changes = leader.pending_conf_change < commit;
         // One follower is enough only among three voters with data, while no transfer or configuration change is in progress.
-        // The leader is the other half of the quorum, so its own disk must not lag behind the commit index.
+        // The quorum is then the leader and that follower, so the leader's own disk must not lag behind the commit index.
         let may_have_spare = configuration.voters.len() == 3
             && configuration.outgoing.is_empty()
             && configuration.witnesses.is_empty()
             && leader.transferee.is_none()
-            && leader.pending_conf_change < commit
+            && has_committed_beyond_changes
             && self.log.durable() >= commit;
         if !may_have_spare {
             return None;
@@ -47,6 +49,7 @@ impl Group {
             .peers
             .iter()
             .filter(|(id, _)| configuration.voters.contains(id));
+        // Exactly two of the peers must be voters. The leader is the third voter then.
         let (Some((&first_id, first)), Some((&second_id, second)), None) =
             (voters.next(), voters.next(), voters.next())
         else {
@@ -57,6 +60,7 @@ impl Group {
             .last()
             .0
             .is_multiple_of(COMPARISON_INTERVAL_ENTRIES);
+        // No follower is spare if clients wait at both, if a comparison is due, or if the faster one is not known yet.
         let is_first_needed = match (first.has_waiting_client(), second.has_waiting_client()) {
             (true, true) => return None,
             (true, false) => true,
@@ -82,7 +86,8 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
-            // A heartbeat is delayed only while linearizable reads wait for a quorum's responses. The needed follower's is enough.
+            // Linearizable reads wait for a quorum's responses to a heartbeat, and the needed follower's response completes that quorum.
+            // The spare follower's heartbeat is delayed only while such reads wait.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }

@@ -40,7 +40,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// A disk from before the group's first election.
+    /// A disk from before the group's first election. Its log is empty, and its current term is 1.
     pub fn blank() -> Self {
         let voter = |node| {
             let (host, role) = (format!("n{node}"), MemberRole::Voter);
@@ -67,14 +67,15 @@ impl Disk {
     pub fn committed(last: u64) -> Self {
         let mut disk = Self::blank().with_entries(1, last, 1);
         disk.stored.hard_state.commit = Index(last);
-        disk.membership.index = Index(2);
+        disk.membership.index = Index(2); // Entry 2 stands for the change that has recorded the incarnations.
         disk.membership.incarnations = (1..=3).map(|node| (id(node), node.into())).collect();
         let founding = Mark {
             term: Term(1),
             first_index: Index(1),
             previous_term: Term::ZERO,
-            random: 7,
+            random: 7, // an arbitrary number, the same on all such disks
         };
+        // A replica stores its lineage inside its membership, as part of a history summary.
         disk.membership = disk.membership.with_history_summary(HistorySummary {
             lineage: Lineage::default().with_new_mark(founding, Index::ZERO),
             ..HistorySummary::default()
@@ -99,11 +100,11 @@ impl Disk {
     pub fn write(&mut self, write: &GroupWrite) {
         let stored = &mut self.stored;
         stored.hard_state = write.hard_state.unwrap_or(stored.hard_state);
-        if let Some(cut) = write.truncate_from {
-            self.truncated_from = Some(cut);
+        if let Some(first_removed) = write.truncate_from {
+            self.truncated_from = Some(first_removed);
             stored.terms.retain_mut(|(first, last, _)| {
-                *last = cut.prev().min(*last);
-                *first < cut
+                *last = first_removed.prev().min(*last);
+                *first < first_removed
             });
         }
         for block in &write.blocks {
@@ -165,17 +166,18 @@ impl Cluster {
         cluster
     }
 
+    /// Starts a node from `disk`. All entries up to the stored commit index count as applied.
     pub fn start(&mut self, node: u32, disk: Disk) {
-        let own = Identity {
+        let identity = Identity {
             incarnation: node.into(),
             ..Identity::new(id(node))
         };
         let description = Description::member(disk.membership.clone(), id(node));
         let (stored, limits) = (&disk.stored, self.limits);
         let (applied, seed) = (stored.hard_state.commit, node.into());
-        let first_candidate = false;
+        let first_candidate = false; // No node campaigns early, so a test can choose the leader with `elect`.
         let replica = Group::restore(
-            own,
+            identity,
             stored,
             description,
             applied,
@@ -219,12 +221,12 @@ impl Cluster {
             for node in [1, 3] {
                 let commit = self.replica(node).log.commit();
                 let mut disk = self.stop(node);
-                disk.stored.hard_state.commit = commit;
+                disk.stored.hard_state.commit = commit; // The stored commit index may lag behind the replica's.
                 self.start(node, disk);
             }
             let winner = if round.is_multiple_of(2) { 1 } else { 3 };
             self.elect(winner, |_| true);
-            self.pass(15);
+            self.pass(15); // The winner leads for one and a half election timeouts.
         }
     }
 
@@ -247,9 +249,9 @@ impl Cluster {
             for (replica, disk) in self.nodes.values_mut() {
                 let effects = replica.take_effects(&mut |first, _, _| Ok(disk.read(first)));
                 is_busy |= !effects.is_empty();
-                if let Some((number, write)) = effects.write {
+                if let Some((write_number, write)) = effects.write {
                     disk.write(&write);
-                    replica.step(Input::Durable(number));
+                    replica.step(Input::Durable(write_number));
                 }
                 sent.extend(effects.send.into_iter().chain(effects.send_when_durable));
             }
