@@ -34,7 +34,7 @@ use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::ports::Dialler;
 use crate::standby::Standbys;
-use crate::twin::Twin;
+use crate::twin::TwinEvidence;
 
 /// How often the dates of a connection's certificates are checked. A single timer for their expiry would miss a jump of the wall
 /// clock.
@@ -57,7 +57,7 @@ pub struct Admission {
     /// Idle connections that peers have opened in advance, in case they cannot be dialled.
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
-    pub(crate) twin: Twin,
+    pub(crate) twin: TwinEvidence,
     /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally rejects this node,
     /// so a recent time tells the application why it has no connections.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
@@ -73,7 +73,7 @@ impl Admission {
             roster: watch::Sender::default(),
             book: AddressBook::default(),
             dialler: Dialler::default(),
-            twin: Twin::default(),
+            twin: TwinEvidence::default(),
             met_enrolled_peer_at: Mutex::default(),
             standbys: Standbys::default(),
             is_isolated: false.into(),
@@ -128,7 +128,7 @@ impl Admission {
     }
 
     /// Replaces the set of banned nodes. Their open connections end.
-    pub(crate) fn set_refused(&self, nodes: BTreeSet<NodeId>) {
+    pub(crate) fn set_banned(&self, nodes: BTreeSet<NodeId>) {
         self.peer_ips.lock().retain(|node, _| !nodes.contains(node));
         self.banned.send_replace(nodes);
     }
@@ -139,7 +139,7 @@ impl Admission {
         if self.banned.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
         }
-        self.twin.check()
+        self.twin.check_not_yielding()
     }
 
     /// Checks that `node` may be connected at this moment, with the certificate `chain` that it presented.
@@ -171,7 +171,7 @@ impl Admission {
     }
 
     /// Whether any peer completed its last handshake from this address.
-    pub(crate) fn is_known(&self, address: IpAddr) -> bool {
+    pub(crate) fn is_known_peer_ip(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
         self.peer_ips.lock().values().any(|ip| *ip == address)
     }

@@ -101,8 +101,8 @@ async fn write_frames(
                 TakenItems::Nothing { wake_task } if Instant::now() < ping_at => break wake_task,
                 TakenItems::Nothing { .. } => link.on_idle(), // a ping is due; `on_idle` frees the queue's spare memory
             }
-            // `put` encodes the taken messages as a frame, or a ping if there are none.
-            frame_writer.put(|item| link.on_oversized(item));
+            // `encode_items` encodes the taken messages as a frame, or a ping if there are none.
+            frame_writer.encode_items(|item| link.on_oversized(item));
             ping_at = Instant::now() + ping_period;
         };
         drop(frame_writer);

@@ -24,7 +24,7 @@ const COPY_BELOW_BYTES: usize = 1 << 10;
 /// Encodes and writes frames. A thread must lock the writer before it takes messages from the send queue, so they keep their order.
 pub(crate) struct FrameWriter {
     writer: Writer,
-    /// The messages to encode next. The caller fills this buffer, and then calls [`Self::put`] to encode them.
+    /// The messages to encode next. The caller fills this buffer, and then calls [`Self::encode_items`] to encode them.
     pub items: Vec<Item>,
     builder: FrameBuilder,
     /// The encoded bytes that the socket has not accepted yet.
@@ -67,7 +67,7 @@ impl FrameWriter {
     ///
     /// If there are no messages, it encodes a ping, which is an empty frame. A message that is too large for any frame is skipped
     /// and passed to `on_oversized`.
-    pub fn put(&mut self, on_oversized: impl Fn(&Item)) {
+    pub fn encode_items(&mut self, on_oversized: impl Fn(&Item)) {
         let mut items = std::mem::take(&mut self.items);
         if items.is_empty() {
             self.builder = FrameBuilder::default(); // an idle connection keeps no buffers

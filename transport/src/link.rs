@@ -525,7 +525,7 @@ impl Link {
         }
         drop(state);
         if let Some((mut frame_writer, wake_task)) = direct_write {
-            frame_writer.put(|item| self.on_oversized(item));
+            frame_writer.encode_items(|item| self.on_oversized(item));
             if !frame_writer.flush_now() {
                 wake_task.notify_one();
             }

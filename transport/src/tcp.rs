@@ -188,7 +188,7 @@ impl TcpTransport {
     /// Replaces [`Config::refused_nodes`], and ends all connections with these nodes.
     pub fn set_refused_nodes(&self, nodes: impl IntoIterator<Item = NodeId>) {
         let admission = &self.shared.common.admission;
-        admission.set_refused(nodes.into_iter().collect());
+        admission.set_banned(nodes.into_iter().collect());
     }
 
     /// Sets the roster. This node then exchanges messages and snapshots only with peers that the roster admits.
@@ -531,7 +531,7 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
         // Each handshake takes one of a limited number of slots. If none is free, another handshake is evicted, and its `slot.lost()`
         // completes. An IP address is *known* if a peer has authenticated from it before. Its handshakes are evicted last, as long as
         // they are few.
-        let mut slot = if shared.common.admission.is_known(from.ip()) {
+        let mut slot = if shared.common.admission.is_known_peer_ip(from.ip()) {
             pending.admit_known(from.ip())
         } else {
             pending.admit(from.ip())

@@ -44,7 +44,7 @@ const YIELD_PERIODS: u32 = 3;
 
 /// This process's evidence of a twin.
 #[derive(Default)]
-pub(crate) struct Twin {
+pub(crate) struct TwinEvidence {
     /// When this process last detected a twin.
     detected_at: Mutex<Option<Instant>>,
     /// The number of dials that have reached the twin.
@@ -87,7 +87,7 @@ enum Reached {
     Neither,
 }
 
-impl Twin {
+impl TwinEvidence {
     /// Records the detection of a twin, and logs a warning.
     pub(crate) fn on_twin_detected(&self) {
         *self.detected_at.lock() = Some(Instant::now());
@@ -103,18 +103,18 @@ impl Twin {
     }
 
     /// Fails while this process yields to the real member.
-    pub(crate) fn check(&self) -> Result<(), Error> {
+    pub(crate) fn check_not_yielding(&self) -> Result<(), Error> {
         match *self.yielding.borrow() {
             Some(Yielding { node, until }) if Instant::now() < until => Err(Error::Duplicate(node)),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Waits until this process yields, and returns the error of [`Self::check`].
+    /// Waits until this process yields, and returns the error of [`Self::check_not_yielding`].
     pub(crate) async fn yielded(&self) -> Error {
         let mut changes = self.yielding.subscribe();
         loop {
-            if let Err(error) = self.check() {
+            if let Err(error) = self.check_not_yielding() {
                 return error;
             }
             drop(changes.changed().await); // the sender lives as long as `self`

@@ -315,7 +315,7 @@ impl Group {
             self.election.elapsed = 0;
             let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
             let steps_down = if self.is_recovering() {
-                self.has_lost_survivor()
+                self.has_silent_survivor()
             } else {
                 lacks_quorum
             };

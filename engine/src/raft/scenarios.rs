@@ -108,7 +108,7 @@ impl Group {
         let removal_notices = self
             .lifecycle
             .removal_notices()
-            .filter(|notices| notices.has_reports())?;
+            .filter(|notices| notices.has_senders())?;
         Some((
             removal_notices.newest().index,
             removal_notices.senders.len(),

@@ -158,7 +158,7 @@ impl Group {
         let is_proposal_round = round.is_multiple_of(ROUNDS_PER_PROPOSAL);
         let precedes_proposal_round = (round + 1).is_multiple_of(ROUNDS_PER_PROPOSAL);
         let notices = self.lifecycle.removal_notices();
-        let has_notices = notices.is_some_and(RemovalNotices::has_reports);
+        let has_notices = notices.is_some_and(RemovalNotices::has_senders);
         if is_proposal_round || !has_notices {
             let remove = vec![Change::Remove(self.node)];
             // The leader refuses the proposal if the membership has changed after the `expected` index. Otherwise:

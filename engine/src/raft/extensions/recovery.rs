@@ -289,7 +289,7 @@ impl Group {
     /// Whether a survivor has stopped responding to this recovery's leader.
     ///
     /// The leader must then step down. It would otherwise lead for ever, and prevent a recovery with fewer survivors.
-    pub(in crate::raft) fn has_lost_survivor(&self) -> bool {
+    pub(in crate::raft) fn has_silent_survivor(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };

@@ -95,7 +95,7 @@ impl RemovalNotices {
     }
 
     /// Whether any removal notice was accepted.
-    pub(in crate::raft) fn has_reports(&self) -> bool {
+    pub(in crate::raft) fn has_senders(&self) -> bool {
         !self.senders.is_empty()
     }
 
@@ -300,7 +300,7 @@ impl Group {
         let removal_notices = self
             .lifecycle
             .removal_notices()
-            .filter(|notices| notices.has_reports());
+            .filter(|notices| notices.has_senders());
         !self.is_joining() && !self.is_quarantined() && removal_notices.is_some_and(spans_recovery)
     }
 
