@@ -55,6 +55,10 @@ impl Judge {
             Situation::BoundTermRises,
         );
         match new.role {
+            // The pre-votes may arrive at once, and the replica then votes for itself. The heir of a recovery outwaits the lease instead.
+            RoleName::PreCandidate if !self.has_recovery() => {
+                self.check_promise(node, new.term.next(), now)
+            }
             RoleName::Follower | RoleName::PreCandidate => Ok(()),
             RoleName::Candidate => {
                 self.on_term_taken(node, old.term, new.term);
@@ -301,7 +305,7 @@ impl Judge {
             && term > promise.term
         {
             let (leader, ticks) = (leadership.node, promise.until - now);
-            return Rule::Lease.broken(format!("n{node} votes in term {term}, {ticks} ticks before the end of its promise to n{leader}"));
+            return Rule::Lease.broken(format!("n{node} votes or campaigns in term {term}, {ticks} ticks before the end of its promise to n{leader}"));
         }
         Ok(())
     }
