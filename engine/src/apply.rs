@@ -36,7 +36,7 @@ use crate::types::{GroupId, Index, Term};
 /// A proposal's waiter, and the proposal's result.
 pub type Completion<P, O> = (P, Result<O, ProposeError>);
 
-/// A group whose state has failed, the index at which it stopped, and the error.
+/// A halted group, the index at which its state failed, and the error.
 pub type Halted = (GroupId, Index, GroupError);
 
 /// The results of one round.
@@ -45,7 +45,7 @@ pub struct Applied<P, O> {
     pub marks: Vec<(GroupId, Index)>,
     /// The groups that halted in this round. The shard must receive them after the applied indexes in `marks`.
     pub halted: Vec<Halted>,
-    /// The number of applied entries.
+    /// The number of entries that this round has applied.
     pub entries: usize,
     /// The finished proposals, whose results go to their clients.
     pub completions: Vec<Completion<P, O>>,
@@ -114,13 +114,13 @@ impl<M: StateMachine, P> Applier<M, P> {
             self.on_outputs(&entries[..count], outputs, &mut round);
             entries.drain(..count);
         }
-        entries.shrink_to(IDLE_ITEMS); // frees the memory of a large round
+        entries.shrink_to(IDLE_ITEMS); // frees the memory of a large round, and keeps a small capacity
         self.unapplied = entries;
         Ok(round)
     }
 
     /// Returns an empty `Apply` task if [`Self::try_run`] has left entries unapplied. The caller queues that task to trigger
-    /// another round, which applies those entries.
+    /// another round, which applies those entries. The task has no entries of its own, so its group does not matter.
     pub(crate) fn follow_up_task(&self) -> Option<ApplyTask<P>> {
         let (group, _) = self.unapplied.first()?;
         Some(ApplyTask::Apply(*group, Vec::new()))
@@ -147,6 +147,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                 // A proposal waits for the output of the entry with this index and term.
                 ApplyTask::Await(group, index, term, waiter) => {
                     if self.halted.contains(&group) {
+                        // This replica will have no output for the entry, but the entry may still take effect.
                         let unknown = (waiter, Err(ProposeError::Unknown));
                         round.completions.push(unknown);
                         continue;
@@ -178,15 +179,16 @@ impl<M: StateMachine, P> Applier<M, P> {
                 }
                 // A witness is a voter without a state. Its applied index advances without a call of the state machine.
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),
-                // Damage was found in the group's state.
+                // A read or a failed snapshot has found damage in the group's state, so the group halts.
                 ApplyTask::Stop(group, error) => {
                     self.apply_entries(&mut entries, &mut round)?;
                     let last_applied = self.apply_states.get(&group).map(|state| state.applied);
+                    // The index is 0 if the group has applied nothing since the node started.
                     let (applied_index, _) = last_applied.unwrap_or_default();
                     self.halt(group, applied_index, error, &mut round);
                 }
-                // The replacement of the damaged state has begun. The group's collected entries are meant for the old state, so
-                // `apply_entries` must drop them while the group is still halted.
+                // The halt ends, because the replacement of the damaged state has begun. The entries collected so far belong to the
+                // old state. `apply_entries` drops them only while the group is halted, so it must run first.
                 ApplyTask::Resume(group) => {
                     self.apply_entries(&mut entries, &mut round)?;
                     self.halted.remove(&group);
@@ -204,13 +206,15 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let task = self.take_snapshot_view(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
-                // `Keep` replaces `Save` for a state machine that stores its own state. A snapshot thread flushes that state up to `index`,
-                // and deletes the group's snapshots before `keep_snapshots_from`. No snapshot file is written.
+                // A state machine that stores its own state uses `Keep` instead of `Save`, and writes no snapshot file. A snapshot thread
+                // flushes that state up to `index`, and deletes the group's snapshots before `keep_snapshots_from`.
                 ApplyTask::Keep(group, index, keep_snapshots_from) => {
                     self.apply_entries(&mut entries, &mut round)?;
                     let task = SnapshotTask::Keep(group, index, keep_snapshots_from);
                     round.snapshots.push(task);
                 }
+                // A snapshot replaces the group's state, which also ends a halt. The new applied index is not added to `marks`,
+                // because a snapshot thread has yet to restore that state.
                 ApplyTask::Restore(group, snapshot) => {
                     self.apply_entries(&mut entries, &mut round)?;
                     self.halted.remove(&group);
@@ -244,6 +248,8 @@ impl<M: StateMachine, P> Applier<M, P> {
     }
 
     /// Completes the proposals of applied entries, records the new applied indexes, and halts the groups whose entries failed.
+    ///
+    /// Panics if an entry has succeeded after a failed entry of its group. The state machine must fail all such entries too.
     fn on_outputs(
         &mut self,
         entries: &[(GroupId, Entry)],
@@ -260,6 +266,7 @@ impl<M: StateMachine, P> Applier<M, P> {
             let entry_count_before = round.entries;
             let mut first_failure = None;
             for ((_, entry), output) in group_entries.iter().zip(outputs.by_ref()) {
+                // An earlier failure is in `first_failure`, or it was in an earlier chunk and has halted the group.
                 match output {
                     Ok(output) if first_failure.is_none() && !self.halted.contains(&group) => {
                         apply_state.complete(entry, output, &mut round.completions);
@@ -275,7 +282,8 @@ impl<M: StateMachine, P> Applier<M, P> {
                 apply_state.waiting.clear(); // an empty queue still holds its allocation, which this frees
             }
             let (applied, _) = apply_state.applied;
-            if round.entries > entry_count_before {
+            let has_advanced = round.entries > entry_count_before;
+            if has_advanced {
                 // Report the new applied index. If the last element of `marks` is for the same group, update that element.
                 match round.marks.last_mut() {
                     Some((last_group, index)) if *last_group == group => *index = applied,
@@ -368,15 +376,14 @@ impl<P> ApplyState<P> {
 
     /// Registers a proposal that waits for the entry with this index and term.
     ///
-    /// A proposal that cannot get its output must fail now, because an idle group applies no later entry that would fail it.
+    /// A proposal that can never get its output must fail now, because in an idle group it would wait forever. There are two cases:
     ///
-    /// The new proposal fails in two cases:
-    ///
-    /// - Its index is already applied, because a follower has learned that index only after the entry itself. The outcome is unknown.
+    /// - Its index is already applied, so the outcome is unknown. This happens when a follower forwards a proposal, and applies the
+    ///   entry before the leader's response tells it the index.
     /// - Its term is older than that of the last applied entry. It can never commit, and fails as `Replaced`.
     ///
-    /// Otherwise it waits, and displaces the proposals that already wait at or above its index. A new leader has overwritten their
-    /// entries. They fail with an unknown outcome, because a later leader could still commit those entries from another replica.
+    /// Otherwise the proposal waits. Any proposals that already wait at or above its index fail, because a new leader has overwritten
+    /// their entries. Their outcome is `Unknown`, not `Replaced`: a later leader could still commit those entries from another replica.
     fn add_waiter<O>(
         &mut self,
         (index, term, waiter): (Index, Term, P),
@@ -396,7 +403,7 @@ impl<P> ApplyState<P> {
                 completions.extend(
                     self.waiting
                         .pop_back()
-                        .map(|(_, _, earlier)| (earlier, Err(ProposeError::Unknown))),
+                        .map(|(_, _, displaced)| (displaced, Err(ProposeError::Unknown))),
                 );
             }
             self.waiting.push_back((index, term, waiter));
@@ -406,7 +413,8 @@ impl<P> ApplyState<P> {
     /// Records an applied entry, and completes the proposals up to its index. The proposal with the entry's index and term gets
     /// `output`, and the others fail.
     fn complete<O>(&mut self, entry: &Entry, output: O, completions: &mut Vec<Completion<P, O>>) {
-        let (_, last_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
+        let (_, previous_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
+        // At most one proposal waits at each index, so the output is taken at most once.
         let mut output = Some(output);
         while self
             .waiting
@@ -425,7 +433,7 @@ impl<P> ApplyState<P> {
             };
             completions.push((waiter, result));
         }
-        if last_term < entry.term {
+        if previous_term < entry.term {
             // A scan is needed only when the applied term rises. From then on, `add_waiter` refuses proposals of older terms.
             self.fail_older_terms(completions);
         }

@@ -33,7 +33,7 @@ const FIRST_INDEX_OFFSET: usize = 8;
 const TERM_OFFSET: usize = 16;
 const COUNT_OFFSET: usize = 24;
 const FLAGS_OFFSET: usize = 28;
-/// A block up to this size is stored in the same allocation as the reference count of its `Bytes`, so that both share cache lines.
+/// The maximum size of a block that `copy_small` stores in one allocation with its reference count, so that both share cache lines.
 const SMALL_BYTES: usize = 112;
 /// Set if the payloads of commands are omitted, as on a witness.
 const FLAG_HEADERS_ONLY: u32 = 1;
@@ -142,8 +142,9 @@ impl Block {
             bytes.put_u8(*kind as u8);
             bytes.put_slice(payload);
         }
-        let crc = crc32fast::hash(&bytes[4..]);
-        bytes[0..4].copy_from_slice(&crc.to_le_bytes());
+        // The checksum covers all bytes from the length on.
+        let crc = crc32fast::hash(&bytes[LENGTH_OFFSET..]);
+        bytes[CHECKSUM_OFFSET..LENGTH_OFFSET].copy_from_slice(&crc.to_le_bytes());
         Self {
             bytes: copy_small(&bytes).unwrap_or_else(|| bytes.freeze()),
             first,
@@ -159,34 +160,36 @@ impl Block {
             return Err(BlockError::Short);
         }
         bytes.truncate(length);
-        if u32_at(&bytes, CHECKSUM_OFFSET)
-            != crc32fast::hash(bytes.get(4..).ok_or(BlockError::Short)?)
-        {
+        let checksummed = bytes.get(LENGTH_OFFSET..).ok_or(BlockError::Short)?;
+        if u32_at(&bytes, CHECKSUM_OFFSET) != crc32fast::hash(checksummed) {
             return Err(BlockError::Checksum);
         }
         let first = Index(u64_at(&bytes, FIRST_INDEX_OFFSET));
         let count = u32_at(&bytes, COUNT_OFFSET);
-        let end = first
+        let next_index = first
             .0
             .checked_add(u64::from(count))
             .ok_or(BlockError::Malformed)?;
-        if first == Index::ZERO || count == 0 || end == u64::MAX {
+        // Indexes start at 1. The index after the block must be below `u64::MAX`, so that adding 1 to it cannot overflow.
+        if first == Index::ZERO || count == 0 || next_index == u64::MAX {
             return Err(BlockError::Malformed);
         }
         let mut offset = HEADER_BYTES;
         let mut expected_flags = 0;
         for _ in 0..count {
-            let header = bytes
+            // An entry's header is the length of its payload (u32), followed by its kind (u8).
+            let entry_header = bytes
                 .get(offset..offset + ENTRY_HEADER_BYTES)
                 .ok_or(BlockError::Malformed)?;
-            let kind = header.last().copied().and_then(EntryKind::from_u8);
+            let kind = entry_header.last().copied().and_then(EntryKind::from_u8);
             let kind = kind.ok_or(BlockError::Malformed)?;
             expected_flags |= conf_change_flag(std::iter::once(kind));
-            offset += ENTRY_HEADER_BYTES + u32_at(header, 0) as usize;
+            offset += ENTRY_HEADER_BYTES + u32_at(entry_header, 0) as usize;
         }
-        if offset != bytes.len()
-            || u32_at(&bytes, FLAGS_OFFSET) & !FLAG_HEADERS_ONLY != expected_flags
-        {
+        // `FLAG_HEADERS_ONLY` cannot be derived from the entries. All other bits must match them, so an unknown flag is rejected.
+        let checked_flags = u32_at(&bytes, FLAGS_OFFSET) & !FLAG_HEADERS_ONLY;
+        let entries_fill_block = offset == bytes.len();
+        if !entries_fill_block || checked_flags != expected_flags {
             return Err(BlockError::Malformed);
         }
         let term = Term(u64_at(&bytes, TERM_OFFSET));
@@ -204,7 +207,7 @@ impl Block {
         Self::decode(copy_small(bytes).unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
     }
 
-    /// Returns the length in a block's header. Only its range is validated; the checksum is not.
+    /// Returns the length in a block's header. The length's range is validated, but the block's checksum is not.
     pub fn length_of(bytes: &[u8]) -> Result<usize, BlockError> {
         if bytes.len() < HEADER_BYTES {
             return Err(BlockError::Short);
@@ -296,6 +299,7 @@ impl Block {
             .entries()
             .filter(|entry| (first..=last).contains(&entry.index));
         let entries: Vec<_> = part.map(|entry| (entry.kind, entry.payload)).collect();
+        // Only `FLAG_HEADERS_ONLY` is inherited. The encoder derives `FLAG_CONF_CHANGE` from the remaining entries.
         let flags = u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_HEADERS_ONLY;
         Self::encode_with_flags(first, self.term, &entries, flags)
     }
@@ -323,6 +327,7 @@ fn copy_small(bytes: &[u8]) -> Option<Bytes> {
     Some(copy)
 }
 
+/// Returns `FLAG_CONF_CHANGE` if one of the kinds is a configuration change, and no flags (0) otherwise.
 fn conf_change_flag(mut kinds: impl Iterator<Item = EntryKind>) -> u32 {
     if kinds.any(|kind| kind == EntryKind::ConfChange) {
         FLAG_CONF_CHANGE

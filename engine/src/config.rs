@@ -16,13 +16,14 @@ const MAX_THREADS: u64 = 1024;
 /// The maximum length of a tick. A longer tick would be useless as a unit of timeouts.
 const MAX_TICK_SECONDS: u64 = 3600;
 /// The maximum of `election_ticks` and `heartbeat_ticks`. It keeps the timeouts that are computed from them within 32 bits.
-const MAX_TICKS: u64 = 1 << 20;
+const MAX_TIMEOUT_TICKS: u64 = 1 << 20;
 /// The maximum of `election_priority`. Each step of that setting delays a replica's campaign by another `election_ticks`.
 const MAX_PRIORITY: u64 = 1000;
-// The longest election timeout must fit in 32 bits. Without the delay for the priority, it is below 3 times `election_ticks`.
-const _: () = assert!(MAX_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
+// An election timeout must fit in 32 bits. It is the priority's delay plus a random part, which is below 3 times `election_ticks`.
+const _: () = assert!(MAX_TIMEOUT_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
 /// The maximum of `proposal_bytes`. A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
 const MAX_PROPOSAL_BYTES: u64 = 7 << 20;
+// The largest proposal must fit in a block (an encoded run of log entries), with a wide margin.
 const _: () = assert!(MAX_PROPOSAL_BYTES < MAX_BLOCK_BYTES as u64 / 2);
 
 /// The settings of a [`Host`](crate::host::Host), which runs all groups of one node. [`Config::new`] returns the defaults.
@@ -32,12 +33,12 @@ pub struct Config {
     pub node: NodeId,
     /// The random id that this node's data directory got when it was created. It is 0 in tests without a data directory.
     pub incarnation: u64,
-    /// The newest version of the commands' encoding that this node's state machine supports. The state machine defines these
-    /// versions, starting at 1. A group may use a version only after it has recorded that all its members support that version.
+    /// The newest version of the command encoding that this node supports. The state machine defines these versions, starting
+    /// at 1. A group may use a version only after the group has recorded that all its members support it.
     pub command_format: u32,
     /// The number of shards, which are the event loops that run the groups. Default: the number of cores.
     pub shards: u32,
-    /// The unit of all Raft timing; one heartbeat period. Default 100 ms.
+    /// The unit of all Raft timing. By default it is 100 ms, and a leader sends one heartbeat in each tick.
     pub tick: Duration,
     /// Timing and limits of each group.
     pub limits: Limits,
@@ -71,8 +72,8 @@ pub struct Config {
     pub entry_cache_bytes: usize,
     /// The timeout of a request that was forwarded to the leader, in ticks.
     pub forward_ticks: u32,
-    /// The delay in ticks before a group's preferred leader asks for the leadership, if another node leads. Each group prefers one
-    /// voter, so that the leaders spread evenly over the nodes. 0 disables this balancing of leaders.
+    /// The delay of leader balancing, in ticks. Each group has one preferred voter, so that the leaders spread evenly over the
+    /// nodes. If another node leads, that voter asks for the leadership after this delay. 0 disables the balancing.
     pub lead_again_ticks: u32,
     /// The seed of the randomized election timeouts, for tests. `None` selects a random seed.
     pub seed: Option<u64>,
@@ -158,6 +159,7 @@ impl Config {
             return Err(ConfigError::ZeroTick);
         }
         self.check_ranges()?;
+        // A `heartbeat_ticks` of 0 acts like 1: a heartbeat in every tick.
         if self.limits.election_ticks < 3 * self.limits.heartbeat_ticks.max(1) {
             return Err(ConfigError::ElectionTooShort(self.limits.election_ticks));
         }
@@ -169,6 +171,7 @@ impl Config {
                 return Err(ConfigError::LeaseDrift(drift_ticks));
             }
         }
+        // `queue_bytes` is divided among the shards, and no shard's share may be zero.
         if self.inbox_requests == 0 || self.queue_bytes < self.shards as usize {
             return Err(ConfigError::NoInbox);
         }
@@ -181,9 +184,10 @@ impl Config {
     /// Checks the settings that have a minimum or are used in arithmetic. The others are only compared, so any value works.
     fn check_ranges(&self) -> Result<(), ConfigError> {
         let limits = &self.limits;
-        let bytes = |bytes: usize| bytes as u64;
-        let tick = self.tick.as_secs();
+        let widen = |value: usize| value as u64;
+        let tick_seconds = self.tick.as_secs();
         // `validate` has its own errors for a `tick` or `snapshot_threads` of zero, so their minimum here is 0.
+        // A maximum of `u64::MAX` means that the setting has no upper limit.
         for (name, value, least, most) in [
             ("shards", self.shards.into(), 1, MAX_THREADS),
             (
@@ -193,8 +197,13 @@ impl Config {
                 MAX_THREADS,
             ),
             ("reader_threads", self.reader_threads.into(), 1, MAX_THREADS),
-            ("tick, in seconds,", tick, 0, MAX_TICK_SECONDS),
-            ("election_ticks", limits.election_ticks.into(), 1, MAX_TICKS),
+            ("tick, in seconds,", tick_seconds, 0, MAX_TICK_SECONDS),
+            (
+                "election_ticks",
+                limits.election_ticks.into(),
+                1,
+                MAX_TIMEOUT_TICKS,
+            ),
             (
                 "stuck_disk_ticks",
                 limits.stuck_disk_ticks.into(),
@@ -205,7 +214,7 @@ impl Config {
                 "heartbeat_ticks",
                 limits.heartbeat_ticks.into(),
                 0,
-                MAX_TICKS,
+                MAX_TIMEOUT_TICKS,
             ),
             (
                 "election_priority",
@@ -215,20 +224,20 @@ impl Config {
             ),
             (
                 "proposal_bytes",
-                bytes(limits.proposal_bytes),
+                widen(limits.proposal_bytes),
                 1,
                 MAX_PROPOSAL_BYTES,
             ),
-            ("apply_bytes", bytes(limits.apply_bytes), 1, u64::MAX),
+            ("apply_bytes", widen(limits.apply_bytes), 1, u64::MAX),
             (
                 "window.messages",
-                bytes(limits.window.messages),
+                widen(limits.window.messages),
                 1,
                 u64::MAX,
             ),
-            ("window.bytes", bytes(limits.window.bytes), 1, u64::MAX),
-            ("inbox_messages", bytes(self.inbox_messages), 1, u64::MAX),
-            ("fetch_bytes", bytes(self.fetch_bytes), 1, u64::MAX),
+            ("window.bytes", widen(limits.window.bytes), 1, u64::MAX),
+            ("inbox_messages", widen(self.inbox_messages), 1, u64::MAX),
+            ("fetch_bytes", widen(self.fetch_bytes), 1, u64::MAX),
         ] {
             if !(least..=most).contains(&value) {
                 return Err(ConfigError::OutOfRange {

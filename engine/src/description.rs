@@ -18,8 +18,8 @@ use crate::compat::notes::Note;
 use crate::raft::membership::{Member, Membership, MembershipError};
 use crate::types::NodeId;
 
-/// The first byte of an encoded description. Older logs stored only a membership, which starts with a different byte. Without this
-/// check, such a membership could be misread as the description of a replica that has left.
+/// The first byte of an encoded description. Older logs stored only a membership, which starts with a different byte. `decode`
+/// checks this byte, because it could otherwise misread such a membership as the description of a replica that has left.
 const ENCODING_VERSION: u8 = 1;
 /// The size of the version and the standing, which precede the membership.
 const HEADER_BYTES: usize = 2;
@@ -38,8 +38,8 @@ pub enum Standing {
     Member,
     /// The replica joins a running group, and waits for a leader's snapshot.
     ///
-    /// The stored membership is the one that was passed to `Host::join`, including this node. If the group has removed an earlier
-    /// replica of this node, the membership's index is the log index of that removal. Otherwise it is zero.
+    /// The stored membership lists the members that were passed to `Host::join`, including this node. Its index is the log index
+    /// at which the group removed an earlier replica of this node, or zero if there was no such removal.
     Joining,
     /// The replica has left the group. Only its term, its vote and the membership that removed it remain.
     ///
@@ -59,8 +59,8 @@ pub struct Description {
     pub standing: Standing,
     /// Whether the replica is a witness, which votes but stores no state.
     ///
-    /// The flag is stored because it cannot be derived. The membership does not show it once the replica has been removed. An empty
-    /// state machine does not show it either, because a replica with data may have lost its unflushed state in a crash.
+    /// The flag is stored because it cannot always be derived. The membership no longer lists a replica that has been removed. An
+    /// empty state machine does not imply a witness, because any replica may have lost its unflushed state in a crash.
     pub is_witness: bool,
     /// The group's members.
     pub membership: Membership,
@@ -95,13 +95,13 @@ impl Description {
 
     /// Returns the role and address that [`Self::encode_with_rejoin`] has stored in these bytes, if any.
     pub(crate) fn rejoins_as(bytes: &[u8]) -> Option<Member> {
-        let [_, _, membership @ ..] = bytes else {
+        let [_version, _standing, membership @ ..] = bytes else {
             return None;
         };
         Note::Rejoin.find(membership)
     }
 
-    /// Whether [`Self::with_export_note`] has marked these bytes.
+    /// Whether this encoded description has the note that [`Self::with_export_note`] adds.
     pub(crate) fn is_exporting(bytes: &[u8]) -> bool {
         let membership = bytes.get(HEADER_BYTES..).unwrap_or_default();
         Note::Exporting.find(membership).is_some()
@@ -113,9 +113,10 @@ impl Description {
         [encoded.slice(..HEADER_BYTES), membership].concat().into()
     }
 
-    /// Encodes like [`Self::encode`]. If `rejoin_as` is set, adds a note with that role and address, with which the replica rejoins.
+    /// Encodes like [`Self::encode`]. If `rejoin_as` is set, its role and address are stored in a rejoin note.
     pub(crate) fn encode_with_rejoin(&self, rejoin_as: Option<&Member>) -> Bytes {
         let membership_bytes = self.membership.encode();
+        // A membership without members cannot carry a note, and is stored without it.
         let with_rejoin_note =
             rejoin_as.and_then(|member| Note::Rejoin.add(&membership_bytes, member.clone()));
         let mut out = BytesMut::new();
@@ -140,11 +141,11 @@ impl Description {
     /// # Errors
     /// The bytes are not a valid description.
     pub fn decode(bytes: &[u8]) -> Result<Self, MembershipError> {
-        let [ENCODING_VERSION, standing, membership @ ..] = bytes else {
+        let [ENCODING_VERSION, standing_and_witness, membership @ ..] = bytes else {
             return Err(MembershipError::Malformed);
         };
-        let is_witness = standing & WITNESS != 0;
-        let standing = match standing & !WITNESS {
+        let is_witness = standing_and_witness & WITNESS != 0;
+        let standing = match standing_and_witness & !WITNESS {
             MEMBER => Standing::Member,
             JOINING => Standing::Joining,
             LEFT => Standing::Left,

@@ -1,7 +1,7 @@
 //! The errors of the [`Host`](crate::host::Host)'s methods. The variants tell the caller whether and where to retry.
 //!
-//! The host runs this node's replicas of many Raft groups. They all share one log on disk. After a failure of that log, the node is
-//! **fenced**: it serves nothing until it is restarted.
+//! This node's Raft groups all share one log on disk. After a fatal error, such as a failure of that log, the node is **fenced**: it
+//! serves nothing until it is restarted.
 
 use crate::config::ConfigError;
 use crate::raft::effects::Refusal;
@@ -22,7 +22,7 @@ pub enum ProposeError {
     /// Not accepted: this node is a witness, which votes but has no state machine. Propose at a listed member.
     #[error("not accepted: this node is only a witness of the group and keeps no data; ask {0}")]
     Witness(DataMembers),
-    /// Not accepted. A retry is safe.
+    /// Not accepted, so a retry is safe. The reason says whether a retry can succeed.
     #[error("not accepted: {0}")]
     Refused(Refusal),
     /// Not accepted: the log's disk is full, on this node or on the leader. A retry is safe, and can succeed once space is free.
@@ -39,7 +39,7 @@ pub enum ProposeError {
         "not accepted: group {0} has no usable state on this node at the moment, ask another node"
     )]
     Stateless(GroupId),
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error("not accepted: {0}")]
     Fenced(LogError),
     /// The node is shutting down. The proposal may or may not take effect.
@@ -65,12 +65,12 @@ pub enum ChangeMembershipError {
     /// The group is not on this node.
     #[error("group {0} is not on this node")]
     UnknownGroup(GroupId),
-    /// Not accepted. A retry is safe.
+    /// The change was turned away before a leader examined it, for example because there is no leader. A retry is safe.
     #[error("not accepted: {0}")]
     NotAccepted(Refusal),
     /// The leader has examined the change and rejected it, so it never takes effect. The possible reasons are:
     /// - Another change was in progress.
-    /// - The change expected a different configuration, or is invalid for this membership.
+    /// - The change was conditional on a configuration other than the current one, or is invalid for this membership.
     /// - The group would lack a working quorum afterwards.
     #[error(
         "the change does not apply to the present membership, another one is under way, or too few of those \
@@ -80,7 +80,7 @@ pub enum ChangeMembershipError {
     /// The change may or may not take effect. Check the group's membership.
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error("not accepted: {0}")]
     Fenced(LogError),
     /// The node is shutting down. The change may or may not take effect.
@@ -101,13 +101,13 @@ pub enum ReadError {
     /// The request was not accepted. Retry it.
     #[error("cannot read: {0}")]
     Refused(#[from] Refusal),
-    /// The request timed out, because no leader confirmed the read. Retry it.
+    /// A timeout: no leader confirmed the read in time. No data is lost. Retry the request.
     #[error("no leader confirmed the read in time")]
     Lost,
     /// The local replica has no usable state machine data at the moment. Read at another node.
     #[error("group {0} has no usable state on this node at the moment, ask another node")]
     Stateless(GroupId),
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error("cannot read: {0}")]
     Fenced(LogError),
     /// The node is shutting down.
@@ -137,7 +137,7 @@ pub enum BootstrapError {
     /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -145,7 +145,9 @@ pub enum BootstrapError {
     Stopped,
 }
 
-/// Why this node did not join a running group. The caller lists members: this node with its requested role, and the peers to ask.
+/// Why this node did not join a running group.
+///
+/// The caller of a join passes a list of members. That list has this node with its requested role, and the peers to contact.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
@@ -167,14 +169,14 @@ pub enum JoinError {
     /// This node was removed from the group while it was joining.
     #[error("this node was removed from group {0} while it joined")]
     Removed(GroupId),
-    /// The timeout of [`Host::join_all`](crate::host::Host::join_all) expired. A replica that a leader has already contacted
-    /// continues to catch up.
+    /// The timeout of [`Host::join_all`](crate::host::Host::join_all) expired. If a leader has already contacted the local
+    /// replica, that replica continues to catch up.
     #[error("the time is over: check that the listed members run the group, and call again")]
     TimedOut,
     /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -189,10 +191,11 @@ pub enum LeaveError {
     /// This node is not a member of the group.
     #[error("this node is no member of group {0}")]
     NotAMember(GroupId),
-    /// The other members are all learners or witnesses. Promote a learner to voter, or let the others leave first.
+    /// This node is the last voter with data: the other members are all learners or witnesses. Promote a learner to voter, or let
+    /// the others leave first.
     #[error("this node is the group's last voter with data, and there are other members")]
     LastVoter,
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -210,7 +213,7 @@ pub enum RecoverError {
     /// This replica cannot lead the recovery.
     #[error(transparent)]
     Refused(RecoveryRefusal),
-    /// The log has failed. This node serves nothing until it is restarted.
+    /// A fatal error has fenced this node. It serves nothing until it is restarted.
     #[error(transparent)]
     Fenced(LogError),
     /// The node is shutting down.
@@ -240,7 +243,7 @@ pub enum ImportError {
     /// This node must be the only member. Otherwise two members could start from different states.
     #[error("a group is imported on one node alone: the others join it afterwards")]
     NotAlone,
-    /// The index or the term of the last entry that the exported state covers is zero or out of range.
+    /// The exported state has no valid log position: the index or the term of its last entry is zero or out of range.
     #[error("the copy does not say after which entry of which term it was made")]
     NoPosition,
     /// The state could not be written. No partial file remains.

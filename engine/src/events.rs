@@ -9,8 +9,8 @@ use crate::types::{GroupId, Index, NodeId, Term};
 /// An event of one group on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GroupEvent {
-    /// The replica has loaded its state machine's data and can serve. Reported once after each start, and again whenever the
-    /// replica has restored that data after a loss.
+    /// The replica has loaded its state machine's data and can serve clients. Reported once after each start, and again whenever
+    /// the replica has replaced lost or unusable data.
     MemberReady {
         /// The group.
         group: GroupId,
@@ -33,7 +33,7 @@ pub enum GroupEvent {
         group: GroupId,
         /// The term.
         term: Term,
-        /// `None`: no leader is known in that term.
+        /// The leader, or `None` if no leader is known in that term.
         leader: Option<NodeId>,
     },
     /// The replica has stopped because its data is unusable. It serves nothing until the next [`GroupEvent::MemberReady`]. Other
@@ -66,7 +66,7 @@ pub enum GroupEvent {
 pub enum SnapshotEvent {
     /// A snapshot taken on this node is durable.
     Created,
-    /// The files of an older snapshot were deleted.
+    /// The files of an older snapshot were deleted. Despite the name, this event is not about log compaction.
     Compacted,
     /// The first chunk of the snapshot's file is about to be sent to this peer.
     SendStarted(NodeId),
@@ -78,9 +78,9 @@ pub enum SnapshotEvent {
     Received(NodeId),
     /// The state machine was restored from the snapshot.
     Recovered,
-    /// The group's log was compacted: the entries up to the index can no longer be read. Their disk space is freed later.
+    /// The first step of a log compaction: the group's entries up to the event's `index` can no longer be read.
     LogCompacted,
-    /// The log's storage layer has freed the disk space of all of the group's entries up to the index.
+    /// The second step of a log compaction: the log database has freed the disk space of all of the group's entries up to `index`.
     LogDbCompacted,
 }
 

@@ -67,8 +67,8 @@ use crate::traits::{
 };
 use crate::types::{GroupId, Index, Moment, NodeId};
 
-/// Under light load, the transport may delay messages briefly to batch them. If a turn produces more messages than this, they are
-/// already a batch, and are sent at once.
+/// Under light load, the transport may *defer* (briefly delay) messages to batch them. If a turn produces more messages than this,
+/// they are already a batch, and are sent at once.
 const MAX_DEFERRED_MESSAGES: usize = 16;
 
 /// The client that waits for a proposal's result. The result is dropped if the client has gone.
@@ -81,7 +81,7 @@ type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A request to a shard that has no response and can wait for the shard's next tick.
 enum TickTask {
-    /// Limits the applied entries in a group's log to this number. See [`Host::shorten_log`].
+    /// Compacts a group's log down to this number of applied entries. See [`Host::shorten_log`].
     ShortenLog(GroupId, u64),
     /// Deletes a replica. See [`Host::discard`].
     Discard(GroupId),
@@ -169,13 +169,13 @@ struct Inner<M: StateMachine> {
     proposal_budget: Arc<Budget>,
     /// Limits the disk space of log entries that are kept only for lagging peers.
     peer_budget: Arc<PeerBudget>,
-    /// The state that the shards share with a control plane. See `Host::supervision`.
+    /// The state that the shards share with a control plane, which is the layer that manages the groups of a cluster.
     supervision: Arc<Supervision>,
     metrics: Metrics,
-    /// The runtime of the clients' tasks, if the host was started inside a multi-threaded runtime.
+    /// The Tokio runtime in which the host was started, if it is multi-threaded. Batches of responses are sent from its tasks.
     runtime: Option<Handle>,
-    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. [`Host::lead_again`], which requests
-    /// leaderships back, holds this lock while it runs, so that it cannot undo a concurrent drain.
+    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. This is a mutex so that [`Host::lead_again`]
+    /// can hold it while it requests leaderships back. That method could otherwise undo a concurrent drain.
     is_drained: Mutex<bool>,
     /// The number of shards that are stalled in writing the log or in applying entries.
     stalled_shards: AtomicU32,
@@ -221,6 +221,7 @@ impl<M: StateMachine> Host<M> {
             leading: Leading::default(),
             membership_calls: Mutex::default(),
             proposal_budget: Budget::new(config.queue_bytes),
+            // The account tracks the disk's free space. If the snapshot store has none, the space counts as unlimited.
             peer_budget: Arc::new(
                 parts
                     .snapshots
@@ -249,6 +250,7 @@ impl<M: StateMachine> Host<M> {
         let mut shards =
             start.new_shards(seed, rejoin_policy, &inner.peer_budget, &inner.supervision);
         start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
+        // The observer receives the callbacks of the log and of the transport.
         let observer = Arc::new(Observer {
             host: Arc::downgrade(&inner),
         });
@@ -268,6 +270,7 @@ impl<M: StateMachine> Host<M> {
         for index in 0..host.inner.config.snapshot_threads {
             host.spawn(Thread::Snapshots(index), |inner| inner.run_snapshots())?;
         }
+        // Snapshots below this size are handled apart from the large ones. A size of 0 disables that.
         if host.inner.parts.machine.small_snapshot_bytes() > 0 {
             host.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
         }
@@ -344,7 +347,8 @@ impl<M: StateMachine> Host<M> {
     /// Asks a group to make its state durable, and then to compact its log down to at most `kept` applied entries. The request is
     /// ignored if the group is moving to another shard.
     ///
-    /// Unlike `Host::compact`, this also keeps the entries that a live peer still needs, up to the node's limit for such entries.
+    /// The entries that a live peer still needs stay in addition, up to the node's limit for such entries. `Host::compact` does not
+    /// spare them.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
@@ -361,8 +365,8 @@ impl<M: StateMachine> Host<M> {
         &self.inner.supervision
     }
 
-    /// Makes the replicas of these groups treat new entries as on a full disk, from the next tick on. Each call replaces the
-    /// previous set.
+    /// Makes the replicas of these groups decline new entries, as if the disk were full, from the next tick on. Each call replaces
+    /// the previous set.
     #[doc(hidden)]
     pub fn decline_entries(&self, groups: &Arc<BTreeSet<GroupId>>) {
         for tick_tasks in &self.inner.tick_tasks {
@@ -381,8 +385,8 @@ impl<M: StateMachine> Host<M> {
         self.add_tick_task(group, TickTask::Discard(group));
     }
 
-    /// Reports that a replica's data has been exported to a file. A replica that waited for that export is then deleted or,
-    /// despite the method's name, follows its group again. See [`Shard::discard_exported`].
+    /// Reports that a replica's data has been exported to a file, which ends the replica's wait for that export. Depending on why
+    /// it waited, the replica is then deleted, or resumes as a follower. See [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::DiscardExported(group));
@@ -542,13 +546,13 @@ impl<M: StateMachine> Inner<M> {
             transport.introduce_peer(node, address);
         }
         // A node that has lost its data sends a join request to replace the member that has its id. That member might still be
-        // running in another process, a "twin" of this node. The transport therefore probes the member's address, and the request is
-        // dropped until the probe has found no twin. `is_join_requested` is true while a `Host::join` call waits. A twin that has
-        // become silent then counts as gone. All other messages have no address to check.
+        // running in another process, a "twin" of this node. Such a request is therefore dropped until the transport has probed
+        // the member's address and found no twin. All other messages have no address to check, and pass.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
-            address_to_check.is_none_or(|(address, is_join_requested)| {
-                transport.may_displace(address, is_join_requested)
+            // A twin that has become silent may only be restarting. It counts as gone only while a `Host::join` call waits.
+            address_to_check.is_none_or(|(address, has_join_caller)| {
+                transport.may_displace(address, has_join_caller)
             })
         });
         let unsent = if effects.send.is_empty() {
@@ -556,6 +560,7 @@ impl<M: StateMachine> Inner<M> {
         } else if effects.send.len() > MAX_DEFERRED_MESSAGES || self.runners[shard_id].is_busy() {
             transport.send(effects.send)
         } else {
+            // The load is light, so the messages for which no client waits may be deferred.
             transport.send_deferring(effects.send, &|envelope| shard.may_defer(envelope))
         };
         for envelope in effects.send_snapshots {
@@ -566,12 +571,12 @@ impl<M: StateMachine> Inner<M> {
         let inline_apply_tasks = self.queue_or_return_tasks(shard_id, effects.apply);
         for task in effects.snapshot_tasks {
             if !self.route_snapshot_task(task) {
-                break; // stopping
+                break; // the host is stopping
             }
         }
         for fetch in effects.fetches {
             if self.fetches.push(fetch).is_err() {
-                break; // stopping
+                break; // the host is stopping
             }
         }
         if !effects.events.is_empty() {
@@ -607,8 +612,8 @@ impl<M: StateMachine> Inner<M> {
 
     /// Passes an input from one shard to another.
     ///
-    /// An `Adopt` input carries a group that moves to shard `to`. The group's pending inputs move to the new mailbox with it.
-    /// Otherwise later requests, which go to the new mailbox, would overtake them.
+    /// An `Adopt` input carries a group that moves to shard `to`. The group's inputs that still wait in the old mailbox move with
+    /// it. If they stayed behind, later requests would go straight to the new mailbox and overtake them.
     fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
             if self.mailboxes[to].push_all(inputs).is_err() {
@@ -619,6 +624,7 @@ impl<M: StateMachine> Inner<M> {
             return push(vec![input]);
         };
         let group = moved.group();
+        // The closure runs under the map's lock, so no request for the group can be pushed while its inputs move.
         self.shard_map.set(group, to, self.mailboxes.len(), || {
             let mut inputs = vec![input];
             inputs.extend(self.mailboxes[from].extract(|input| input.group() == Some(group)));
