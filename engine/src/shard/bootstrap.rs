@@ -26,7 +26,7 @@ impl<P, R> Shard<P, R> {
             return;
         }
         if self.membership_of(group).is_some() {
-            // The call repeats an earlier one. It succeeds once all writes so far are durable.
+            // The check has shown that the call repeats the one that created the group. It succeeds once all writes so far are durable.
             self.repeated_bootstraps.push(reply);
             return;
         }
@@ -54,11 +54,12 @@ impl<P, R> Shard<P, R> {
             standing: Standing::Joining,
             is_witness: false,
             membership: Membership {
-                index: Index::ZERO,
+                index: Index::ZERO, // marks the initial membership, which no log entry has produced
                 ..*snapshot.membership.clone()
             },
         };
         description.membership.record_founders();
+        // As in a bootstrap, the replica inherits no vote, and `rejoins_as` is `None`.
         self.create(group, description, HardState::default(), None, Some(reply));
         self.with_replica(group, |replica, turn| {
             replica.record_snapshot(snapshot.clone());

@@ -37,8 +37,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Records that `batch` contains the replica's write `number`. The replica polls if the write has entries and no other write is
-    /// being polled. Otherwise it subscribes to the batch.
+    /// Records that `batch` contains the replica's write `number`, and chooses between polling and a subscription.
+    ///
+    /// Polling is only for the frequent case, a write of log entries, and for one write at a time. The replica subscribes for any
+    /// other write, such as that of a vote.
     pub(super) fn track_write(
         &mut self,
         number: u64,
@@ -62,11 +64,13 @@ impl<P, R> Replica<P, R> {
         in_flight: &mut VecDeque<BatchInFlight>,
         newest: &mut BatchInFlight,
     ) {
-        // A replica also subscribes during a membership change, a repair, or a move to another shard. `transitions` is set then.
+        // `transitions` is set during a membership change, a repair, or a move to another shard. These may wait for the write too.
+        let is_in_transition = self.transitions.is_some();
         if let Some(write) = self
             .polled_write
-            .take_if(|_| self.transitions.is_some() || self.raft.awaits_disk())
+            .take_if(|_| is_in_transition || self.raft.awaits_disk())
         {
+            // The write's batch is either in `in_flight`, which is sorted by ticket, or is `newest`.
             let position = in_flight.partition_point(|batch| batch.ticket < write.ticket);
             let batch = in_flight.get_mut(position).unwrap_or(newest);
             batch.writes.push((self.group, write.number));

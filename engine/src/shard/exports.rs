@@ -73,12 +73,12 @@ impl<P, R> Replica<P, R> {
     ) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
-        // An exporting replica applies its uncommitted entries too. The next two lines hold that work back until the replica's
-        // metadata (its description) durably records that it is exporting. Otherwise:
+        // An exporting replica applies its uncommitted entries too. That work must wait until the replica's metadata (its
+        // description) durably records that it is exporting. Otherwise:
         // 1. The replica applies those entries, and the node restarts before the export.
         // 2. The replica reports those entries as committed.
         // 3. Its group finds a false conflict, or adopts the false commit index.
-        self.transitions().held_apply_tasks.get_or_insert_default();
+        self.transitions().held_apply_tasks.get_or_insert_default(); // `Some` holds the tasks back
         self.write_description(turn);
         self.stop_serving(turn, Withdrawal::Kept);
         turn.supervision.pending_exports.lock().insert(self.group);
@@ -93,12 +93,14 @@ impl<P, R> Replica<P, R> {
             return;
         }
         let (log, supervision) = (self.raft.log(), &turn.supervision);
-        let has_state = !self.is_witness && !log.needs_snapshot() && !log.is_halted();
-        if !has_state || !supervision.exports_enabled() {
+        // The state is unusable if it must be restored from a snapshot, or if an entry could not be applied (`is_halted`).
+        let has_usable_state = !self.is_witness && !log.needs_snapshot() && !log.is_halted();
+        if !has_usable_state || !supervision.exports_enabled() {
             self.resume_after_export(turn);
         } else if log.applied() >= log.commit()
             && supervision.pending_exports.lock().insert(self.group)
         {
+            // `insert` is false for a group that is already listed, so this branch runs once for each export.
             tracing::warn!(group = %self.group, "the group has had too many leaders since this replica's last entry to show that it has that entry: the replica follows after its export");
             self.stop_serving(turn, Withdrawal::Kept);
         }
@@ -112,7 +114,7 @@ impl<P, R> Replica<P, R> {
             turn.supervision.pending_exports.lock().remove(&self.group);
         }
         if self.failure().is_none() {
-            // A snapshot may have been restored during the export, when the replica could not announce that it is ready.
+            // The replica is not stopped. It may have restored a snapshot during the export, and could not announce its readiness then.
             self.announce_ready(turn);
         }
     }
@@ -121,6 +123,7 @@ impl<P, R> Replica<P, R> {
     /// and deletion. Returns false for any other replica.
     pub(super) fn try_leave_by_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
+            // A rival alone is not enough: the conflict must also have stopped the replica.
             let rival_membership = self
                 .raft
                 .rival_membership()
@@ -138,7 +141,8 @@ impl<P, R> Replica<P, R> {
     /// Checks for three situations, and handles the first that applies:
     /// - The replica awaits its export and deletion. If the node supports no exports, a waiting `Leave` call deletes the replica.
     /// - The replica is in conflict. It stops serving.
-    /// - The conflict has ended, but the replica must be deleted and join its group again. That becomes its reason for not serving.
+    /// - The conflict has ended, but the replica is *uncounted* or is rejoining its group. That becomes its reason for not serving.
+    ///   A replica is uncounted if its group knows the node by an earlier disk, and so does not count the replica as a member.
     pub(super) fn handle_conflict_or_waiting_leave(&mut self, turn: &mut Turn<P, R>) {
         if let Some(reported_membership) = self.raft.membership_after_export() {
             let is_leaving =
@@ -158,7 +162,7 @@ impl<P, R> Replica<P, R> {
     /// Stops serving because of a conflict. If the replica has no client data and the node is configured to rejoin automatically,
     /// the node deletes the replica, and joins the rival's history with a new one.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
-        // If this node's disk was wiped, the reported reason is that the group no longer counts the replica as a member.
+        // A conflict that results from this node's wiped disk is reported by that cause.
         let reason = if self.raft.rivals_show_disk_was_wiped() {
             Withdrawal::Uncounted
         } else {
@@ -170,6 +174,7 @@ impl<P, R> Replica<P, R> {
             tracing::error!(group = %self.group, ?nodes, "{cause}. {remedy}");
             self.stop_serving(turn, reason);
         }
+        // `rival_membership_to_join` is `Some` only if the replica is proven to have no client data.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(reported_membership) = self.raft.rival_membership_to_join().cloned()
             && let Some(desired_member) = reported_membership.members.get(&self.raft.node())

@@ -128,6 +128,7 @@ impl Fetches {
         let number = self.next_number;
         self.next_number += 1;
         self.states.insert((group, first), State::Pending(number));
+        // `max_bytes` is capped, because a fetch above the limit could never start, and would block the queue.
         self.queued.push_back(Fetch {
             group,
             shard: self.shard,
@@ -140,7 +141,8 @@ impl Fetches {
         Ok(Vec::new())
     }
 
-    /// Stores a result until [`Self::drop_results`] is called for its group. A result that is no longer expected is dropped.
+    /// Stores a result until [`Self::drop_results`] is called for its group. The result is dropped at once if its fetch is no longer
+    /// pending, because the replica was removed from this shard meanwhile.
     pub(super) fn on_fetched(&mut self, fetched: Fetched) {
         let Fetch {
             group,
@@ -151,13 +153,13 @@ impl Fetches {
         } = fetched.fetch;
         self.bytes_in_flight -= max_bytes;
         if let Some(state) = self.states.get_mut(&(group, first))
-            && matches!(state, State::Pending(pending) if *pending == number)
+            && matches!(state, State::Pending(pending_number) if *pending_number == number)
         {
             *state = State::Completed(fetched);
         }
     }
 
-    /// Drops the group's results, after the shard has collected its output.
+    /// Drops the group's results, after the shard has collected the core's output. Pending fetches remain.
     pub(super) fn drop_results(&mut self, group: GroupId) {
         self.retain(group, |state| matches!(state, State::Pending(_)));
     }

@@ -6,7 +6,7 @@
 //! Meanwhile the callers wait in the replica's `transitions`, which hold the state of its unfinished operations. A new replica is
 //! **joining** until it has received a snapshot of the group's state.
 //!
-//! A replica that may have lost a vote or an acknowledged entry is **quarantined**. The core's `is_joining` is true for it too.
+//! A replica that may have lost a vote or an acknowledged entry is **quarantined**. It counts as joining, because it must join again.
 //!
 //! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
 //! There are two kinds of rejoin:
@@ -41,7 +41,7 @@ pub(super) struct Rejoin {
 }
 
 impl Rejoin {
-    /// Resumes an automatic rejoin after a restart.
+    /// Returns an automatic rejoin that a restart has interrupted.
     pub(super) fn resumed(desired_member: Member) -> Self {
         Self {
             desired_member,
@@ -76,11 +76,12 @@ impl<P, R> Replica<P, R> {
         } else {
             Vec::new() // the replica's deletion completes these calls
         };
-        let desired_member = rejoins_as.or_else(|| {
-            self.raft
-                .requested_member()
-                .filter(|_| self.raft.is_quarantined())
-        })?;
+        // A rejoin after log damage follows if the replica is quarantined and is asking to join.
+        let requested_in_quarantine = self
+            .raft
+            .requested_member()
+            .filter(|_| self.raft.is_quarantined());
+        let desired_member = rejoins_as.or(requested_in_quarantine)?;
         let join_callers = std::mem::take(&mut self.transitions().join_callers);
         Some(Rejoin {
             desired_member,
@@ -96,8 +97,8 @@ impl<P, R> Replica<P, R> {
     /// - It is a witness (a voter without data) that may already count towards a quorum.
     fn may_leave_unilaterally(&self) -> bool {
         let may_count_in_quorum = self.is_witness && self.raft.may_count_as_member();
-        let is_allowed = self.phase().rights().deletion == Deletion::OnRequest;
-        is_allowed && !may_count_in_quorum && self.raft.leader().is_none()
+        let phase_allows_deletion = self.phase().rights().deletion == Deletion::OnRequest;
+        phase_allows_deletion && !may_count_in_quorum && self.raft.leader().is_none()
     }
 
     /// Returns an error if other members would remain, but none of them is a voter with data.
@@ -175,11 +176,13 @@ impl<P, R> Replica<P, R> {
             let responses =
                 callers.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
             turn.out.answers.extend(responses);
-            if self.raft.rejoins_as().is_some() {
+            let is_automatic_rejoin = self.raft.rejoins_as().is_some();
+            if is_automatic_rejoin {
                 self.on_rejoin_refused(turn, reason);
             } else if self.transitions().leave_callers.is_empty() {
-                self.cancel_join_or_leave(turn);
+                self.cancel_join_or_leave(turn); // no caller waits any more
             } else {
+                // Other callers still wait for the node to leave, so the core sends their request next.
                 self.set_desired_membership(turn, Some(DesiredMembership::Leave));
             }
             return;
@@ -199,12 +202,12 @@ impl<P, R> Replica<P, R> {
             .map(|desired_member| desired_member.role);
         let wants_other_role =
             |desired_member: &Member| granted_role.is_some_and(|role| role != desired_member.role);
-        let conflicting = (transitions.join_callers)
+        let refused = (transitions.join_callers)
             .extract_if(.., |(desired_member, _)| wants_other_role(desired_member));
         let other_role_error = || Err(JoinRefusal::OtherRole.into());
         turn.out
             .answers
-            .extend(conflicting.map(|(_, reply)| AdminResponse::Join(reply, other_role_error())));
+            .extend(refused.map(|(_, reply)| AdminResponse::Join(reply, other_role_error())));
         let joined = (transitions.join_callers)
             .extract_if(.., |(desired_member, _)| raft.is_member_as(desired_member));
         let joined = joined.map(|(_, reply)| AdminResponse::Join(reply, Ok(())));
@@ -229,7 +232,7 @@ impl<P, R> Shard<P, R> {
         let contacts: Vec<NodeId> = membership.members.keys().copied().collect();
         let peers = self.turn.peers_in(&membership);
         if !self.groups.contains_key(&group) {
-            self.create_joining(group, membership, member.role, None);
+            self.create_joining(group, membership, member.role, /* rejoins_as */ None);
         } else if self
             .groups
             .get(&group)
@@ -258,6 +261,7 @@ impl<P, R> Shard<P, R> {
         if membership.members.len() == 1 {
             return Err(JoinError::NobodyToAsk);
         }
+        // A node that deletes its replica only in order to rejoin is not leaving the group.
         if self.is_being_removed(group) && self.membership_before_rejoin(group).is_none() {
             return Err(JoinError::Leaving(group));
         }
@@ -306,6 +310,7 @@ impl<P, R> Shard<P, R> {
             is_witness: role == MemberRole::Witness,
             membership,
         };
+        // No bootstrap call waits for the replica's first write, so `reply` is `None`.
         self.create(group, description, hard_state, rejoins_as, None);
     }
 
@@ -317,6 +322,7 @@ impl<P, R> Shard<P, R> {
         rejoin: Rejoin,
         mut reported_membership: Membership,
     ) {
+        // The group may already have removed this node, but the new replica's membership must list it.
         let own_member = reported_membership.members.entry(self.turn.config.node);
         own_member.or_insert_with(|| rejoin.desired_member.clone());
         self.create_joining(
@@ -331,13 +337,14 @@ impl<P, R> Shard<P, R> {
             leave_callers,
             ..
         } = rejoin;
-        let desired_member = join_callers
+        // The last caller's request takes precedence over the rejoin's own role and address.
+        let member_to_request = join_callers
             .last()
             .map_or(desired_member, |(requested, _)| requested.clone());
         self.with_replica(group, |replica, turn| {
             replica.transitions().join_callers = join_callers;
             replica.transitions().leave_callers = leave_callers;
-            replica.request_join(turn, desired_member);
+            replica.request_join(turn, member_to_request);
         });
     }
 
@@ -346,6 +353,7 @@ impl<P, R> Shard<P, R> {
         if let Some(rejoin) = self.pending_rejoin(group)
             && rejoin.is_automatic
         {
+            // The leader would ignore a request to leave during the rejoin, so the node asks when the rejoin has ended.
             rejoin.leave_callers.push(reply);
             return;
         }
@@ -354,7 +362,7 @@ impl<P, R> Shard<P, R> {
             Err(LeaveError::Fenced(error.clone()))
         } else if let Some(removing) = self.removing.get_mut(&group) {
             if !removing.has_deletion_failed {
-                removing.leave_callers.push(reply);
+                removing.leave_callers.push(reply); // the caller waits for the deletion that is already running
                 return;
             }
             Ok(()) // the node has left: the log has deleted the replica, and only the clean-up of its files has failed

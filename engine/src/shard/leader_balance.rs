@@ -20,29 +20,29 @@ use crate::types::{GroupId, NodeId};
 
 /// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
 const FIXED_POINT_ONE: u64 = 720_720;
-/// A node that could lead fewer groups than this has no limit.
+/// A node with fewer leadable groups than this has no limit.
 const MIN_LEADABLE_GROUPS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
 /// The maximum number of offers after a *stable round*, in which no group's [`LeadableGroup`] changed. It is low because each offer
 /// makes an idle group resume its heartbeats.
 const MAX_OFFERS_WHILE_STABLE: usize = 4;
-/// After this many stable rounds in a row, only one round in this many makes offers.
+/// After 16 stable rounds in a row, only every 16th round makes offers.
 const STABLE_ROUNDS_PERIOD: u64 = 16;
 /// The number of rounds for which a leadership that was requested, but not yet received, counts towards the limit.
 const PENDING_REQUEST_ROUNDS: u64 = 2;
 
-/// A group that could be led by this node and by at least one other node.
+/// A group in which this node and at least one other node are *eligible* to lead, which means that they are voters with data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeadableGroup {
-    /// The number of voters that could lead.
+    /// The number of eligible voters.
     pub possible_leaders: u8,
     /// Whether this node is the group's preferred leader.
     pub is_preferred: bool,
     /// Whether this node leads the group.
     pub leads: bool,
     /// Whether this node has transferred the leadership away for another reason than balancing, such as an operator's request.
-    /// The group then still counts towards the limit when the node requests a leadership, so no other group takes its place.
+    /// `is_below_limit` still counts such a group, so that the node does not request another leadership in its place.
     pub has_transferred_leadership: bool,
 }
 
@@ -97,9 +97,9 @@ impl LeaderBalance {
             self.transferred_away_count += usize::from(leadable.has_transferred_leadership);
         }
         if leadable.is_some_and(|leadable| leadable.leads) {
-            self.pending_requests.remove(&group);
+            self.pending_requests.remove(&group); // a request, if any, has succeeded
         } else {
-            self.unrequested.remove(&group);
+            self.unrequested.remove(&group); // the node has no leadership here, unrequested or not
         }
     }
 
@@ -110,10 +110,11 @@ impl LeaderBalance {
 
     /// Whether the limit allows this node to request the leadership of a group whose preferred leader it is.
     ///
-    /// The limit applies to such a request only if the node is the preferred leader of more groups than its limit allows. Otherwise
-    /// the request is always allowed, and the node offers other groups to compensate.
+    /// If all groups that prefer this node fit within its limit, the request is always allowed, and the node offers other groups to
+    /// compensate. Otherwise the node must be below its limit.
     pub(super) fn limit_allows_preferred_request(&self) -> bool {
-        self.preferred_count <= self.limit() || self.is_below_limit()
+        let all_preferred_groups_fit = self.preferred_count <= self.limit();
+        all_preferred_groups_fit || self.is_below_limit()
     }
 
     /// Records that this node requests a group's leadership. The request counts towards the limit while it is pending.
@@ -136,14 +137,15 @@ impl LeaderBalance {
         self.last_change_round = self.round;
     }
 
-    /// Allows offers of this group's unrequested leadership if its former leader may no longer lead the group. `may_lead` tests a node
-    /// against the group's current membership.
+    /// Allows offers of this group's unrequested leadership if its former leader is no longer eligible to lead the group.
+    /// `is_eligible` tests a node against the group's current membership.
     pub(super) fn allow_offer_unless_former_leader_may_lead(
         &mut self,
         group: GroupId,
-        may_lead: impl Fn(NodeId) -> bool,
+        is_eligible: impl Fn(NodeId) -> bool,
     ) {
-        if (self.unrequested.get(&group)).is_some_and(|former_leader| !may_lead(*former_leader)) {
+        let former_leader = self.unrequested.get(&group);
+        if former_leader.is_some_and(|node| !is_eligible(*node)) {
             self.unrequested.remove(&group);
             self.last_change_round = self.round;
         }
@@ -152,7 +154,7 @@ impl LeaderBalance {
     /// Starts a round: expires old requests, and chooses the round's offers in round-robin order of the groups.
     pub(super) fn begin_round(&mut self) {
         let max_offers = match self.round - self.last_change_round {
-            0 => MAX_OFFERS,
+            0 => MAX_OFFERS, // the round that ends now was not stable
             stable_rounds
                 if stable_rounds < STABLE_ROUNDS_PERIOD
                     || stable_rounds.is_multiple_of(STABLE_ROUNDS_PERIOD) =>
@@ -165,10 +167,11 @@ impl LeaderBalance {
         self.pending_requests
             .retain(|_, request_round| self.round - *request_round < PENDING_REQUEST_ROUNDS);
         let limit = self.limit();
+        // Unrequested leaderships cause no offers, so they do not count here.
         let counted_leaderships = self.led_count.saturating_sub(self.unrequested.len());
         let last = GroupId(self.last_offered_group);
-        let later = self.leadable_groups.range((Excluded(last), Unbounded));
-        let round_robin = later.chain(self.leadable_groups.range(..=last));
+        let after_last = self.leadable_groups.range((Excluded(last), Unbounded));
+        let round_robin = after_last.chain(self.leadable_groups.range(..=last));
         let offer_count = counted_leaderships.saturating_sub(limit).min(max_offers);
         self.offers = round_robin
             .filter(|(group, leadable)| leadable.leads && !self.unrequested.contains_key(group))

@@ -15,9 +15,9 @@
 //! has a failing disk. The new leader does not offer such a leadership, because that could undo the transfer. It may offer it again
 //! after any of these events:
 //!
-//! - The former leader sends a **notice** that it can lead again.
+//! - The former leader sends a **notice** that it is willing to lead again.
 //! - The connection to the former leader ends.
-//! - A membership change leaves the former leader unable to lead the group.
+//! - A membership change makes the former leader ineligible. Only a voter with data is **eligible** to lead.
 //!
 //! Offers, requests and notices are all the same message, `WantLeadership`:
 //!
@@ -67,7 +67,7 @@ impl<P, R> Replica<P, R> {
     /// Schedules a first leadership request if this replica is the preferred leader but does not lead. Cancels the scheduled request
     /// if it is no longer needed, which also resets the backoff. `turn` is the state that the shard shares with all its replicas.
     pub(super) fn update_leadership_request(&mut self, turn: &mut Turn<P, R>) {
-        let is_scheduled = self.leadership_request_tick != 0;
+        let is_scheduled = self.leadership_request_tick != 0; // the field holds the due tick, or 0 for no request
         // A request that is scheduled and still needed keeps its delay.
         let keeps_request = is_scheduled && self.raft.should_request_leadership();
         if !keeps_request {
@@ -78,22 +78,23 @@ impl<P, R> Replica<P, R> {
     /// Updates this replica's entry in the node's [`LeaderBalance`], after a change of leader or membership.
     pub(super) fn update_leader_balance(&self, turn: &Turn<P, R>) {
         let (node, configuration) = (self.raft.node(), self.raft.configuration());
-        // Only the voters that can lead count. A witness votes, but has no data.
+        // A witness is a voter without data, so it is not eligible.
+        let is_eligible = |id| configuration.may_lead(id);
         let possible_leaders = configuration
             .voters
             .difference(&configuration.witnesses)
             .count();
-        let leadable =
-            (possible_leaders > 1 && configuration.may_lead(node)).then(|| LeadableGroup {
-                possible_leaders: u8::try_from(possible_leaders).unwrap_or(u8::MAX),
-                is_preferred: self.raft.is_preferred(node),
-                leads: self.raft.leader() == Some(node),
-                has_transferred_leadership: self.raft.has_transferred_leadership(),
-            });
+        // The group takes part in balancing only if this node and at least one other node are eligible.
+        let leadable = (possible_leaders > 1 && is_eligible(node)).then(|| LeadableGroup {
+            possible_leaders: u8::try_from(possible_leaders).unwrap_or(u8::MAX),
+            is_preferred: self.raft.is_preferred(node),
+            leads: self.raft.leader() == Some(node),
+            has_transferred_leadership: self.raft.has_transferred_leadership(),
+        });
         let mut leader_balance = turn.leader_balance.lock();
         leader_balance.set(self.group, leadable);
-        let may_lead = |former_leader| configuration.may_lead(former_leader);
-        leader_balance.allow_offer_unless_former_leader_may_lead(self.group, may_lead);
+        // An unrequested leadership may be offered once its former leader is no longer eligible.
+        leader_balance.allow_offer_unless_former_leader_may_lead(self.group, is_eligible);
     }
 
     /// Updates the node's [`LeaderBalance`] for an incoming transfer (`TimeoutNow`), request, notice or offer. Accepts an offer if the
@@ -107,11 +108,11 @@ impl<P, R> Replica<P, R> {
         if is_transfer {
             leader_balance.on_transfer(self.group, envelope.from);
         } else if self.raft.leader() != Some(envelope.from) {
-            // This is a notice or a request. Either shows that the sender can lead again, so the unrequested leaderships that came
-            // from it may be offered.
+            // The sender is not the leader, so this is a notice or a request. Either shows that the sender is willing to lead again,
+            // so the unrequested leaderships that came from it may be offered.
             leader_balance.allow_offers_from(envelope.from);
         } else if self.accepts_offers(turn) && leader_balance.is_below_limit() {
-            // This is an offer. The replica accepts it by sending a request.
+            // The sender is the leader, so this is an offer. The replica accepts it by sending a request.
             leader_balance.record_request(self.group);
             self.raft.request_leadership();
         }
@@ -128,17 +129,19 @@ impl<P, R> Replica<P, R> {
     /// Whether the node and the replica are healthy enough to lead: requests are not suspended, the log accepts new entries
     /// (`Room::Free`), and the replica has neither failed nor is waiting for a snapshot.
     fn is_fit_to_lead(&self, turn: &Turn<P, R>) -> bool {
-        let is_healthy =
+        let is_node_healthy =
             !turn.leadership_requests.is_suspended && turn.log_space_for(self.group) == Room::Free;
-        is_healthy && self.failure().is_none() && !self.awaits_state()
+        is_node_healthy && self.failure().is_none() && !self.awaits_state()
     }
 
-    /// Cancels the scheduled request, and schedules a new one if this replica should lead. `attempts` is the number of earlier,
-    /// unsuccessful requests.
+    /// Cancels the scheduled request, and schedules a new one if this replica should still request the leadership. `attempts` is the
+    /// number of earlier, unsuccessful requests.
     fn reschedule_leadership_request(&mut self, turn: &mut Turn<P, R>, attempts: u32) {
         let delay = u64::from(turn.config.lead_again_ticks) << attempts.min(MAX_DOUBLINGS);
+        // This cancels the old request. Its entry stays in `scheduled`, and is skipped when it is due.
         self.leadership_request_tick = 0;
-        if delay > 0 && self.raft.should_request_leadership() {
+        let is_balancing_enabled = delay > 0;
+        if is_balancing_enabled && self.raft.should_request_leadership() {
             self.leadership_request_tick = turn.ticks + delay;
             turn.leadership_requests.scheduled.insert(ScheduledRequest {
                 due_tick: self.leadership_request_tick,
@@ -206,9 +209,11 @@ impl<P, R> Shard<P, R> {
             else {
                 continue; // the replica was removed, or its request was rescheduled
             };
-            let may_request =
+            let wants_leadership =
                 replica.raft.should_request_leadership() && replica.is_fit_to_lead(turn);
-            if may_request {
+            if wants_leadership {
+                // A scheduled request always comes from the preferred leader. The limit blocks it only if the node is at its limit,
+                // and is also the preferred leader of more groups than that limit.
                 let mut leader_balance = turn.leader_balance.lock();
                 let is_allowed = leader_balance.limit_allows_preferred_request();
                 if is_allowed {
@@ -216,7 +221,7 @@ impl<P, R> Shard<P, R> {
                 }
                 drop(leader_balance);
                 if !is_allowed {
-                    // The node already leads as many groups as its limit allows. It tries again after the same delay.
+                    // No request was sent, so the replica tries again after the same delay.
                     replica.reschedule_leadership_request(turn, attempts);
                     continue;
                 }
@@ -226,11 +231,9 @@ impl<P, R> Shard<P, R> {
             // 1. This node reaches the leader, but no quorum.
             // 2. The leader transfers the leadership to this node, which loses the election.
             // 3. This node asks the next leader after the shortest delay again, and the cycle never ends.
-            replica.reschedule_leadership_request(
-                turn,
-                attempts + u32::from(replica.raft.leader().is_some()),
-            );
-            if may_request {
+            let doubles_delay = replica.raft.leader().is_some();
+            replica.reschedule_leadership_request(turn, attempts + u32::from(doubles_delay));
+            if wants_leadership {
                 replica.step(turn, Input::WantLeadership);
             }
         }
@@ -239,12 +242,12 @@ impl<P, R> Shard<P, R> {
     /// Resumes leadership requests, including those for groups whose leadership this node has transferred away.
     pub(super) fn resume_leadership_requests(&mut self) {
         let Self { groups, turn, .. } = self;
-        turn.leadership_requests = LeadershipRequests::default();
+        turn.leadership_requests = LeadershipRequests::default(); // ends the suspension, and empties the schedule
         for (_, replica) in groups.iter_mut() {
             if replica.raft.has_transferred_leadership()
                 && !replica.raft.is_preferred(turn.config.node)
             {
-                // This node is not the preferred leader, so its message is only a notice.
+                // This call sends a notice: the leader does not take it as a request, because this node is not the preferred leader.
                 replica.raft.request_leadership();
                 replica.mark_dirty(turn);
             }
