@@ -60,6 +60,7 @@ impl Archive {
     /// Whether an uploaded object is missing from a `file://` bucket. An object can vanish without any error, if a volume is
     /// mounted over the bucket's path after the upload.
     pub fn has_vanished(&self, name: impl Name) -> bool {
+        // `check_folder` only tests that the path exists, so it works for an object's file too.
         self.bucket.check_folder(&self.path(name)).is_err()
     }
 
@@ -163,8 +164,11 @@ impl Archive {
 
     pub fn put_message(&self, name: impl Name, message: &impl Message) -> Result<(), Error> {
         let bytes = message.encode_to_vec();
-        self.put(name, &Header::default(), 0, &|out| out.write_all(&bytes))
-            .map(drop)
+        let expected_bytes = 0; // a message is small, so the smallest part size suffices
+        self.put(name, &Header::default(), expected_bytes, &|out| {
+            out.write_all(&bytes)
+        })
+        .map(drop)
     }
 
     /// Returns the last readable copy of the records: its index in `copies`, and its content.
@@ -215,7 +219,7 @@ impl Archive {
             (position(&records.cluster.unwrap_or_default()), term),
             Time::now().minus(Duration::from_millis(1)),
         );
-        // The copies get distinct names through timestamps that are one millisecond apart.
+        // The copies get distinct names through timestamps that are one millisecond apart. The first copy has the current time.
         for _ in 0..RECORDS_COPIES {
             name.time.0 += 1;
             self.put_message(name, records)?;

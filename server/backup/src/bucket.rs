@@ -33,7 +33,8 @@ pub struct Bucket {
     runtime: Handle,
     /// Signals when the [`Closer`] is dropped.
     is_closed: watch::Receiver<()>,
-    /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock.
+    /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock. It is 0 until an object is listed,
+    /// so nothing expires before then.
     newest_upload_millis: AtomicU64,
     /// The number of requests made. Retries and further pages of a listing are not counted.
     pub requests: AtomicU64,

@@ -18,6 +18,7 @@ pub(crate) const ORDER_TOLERANCE: Duration = Duration::from_secs(2);
 pub(crate) const BUCKET_TOLERANCE: Duration = Duration::from_secs(60);
 /// The assumed minimum speed of a large upload.
 const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 1 << 20;
+/// The start of each warning. "The point" is the restore point: the state that the restore has selected for the requested time.
 const WRONG_CLOCK: &str =
     "a clock may have been wrong, so check that the point is from the right time";
 
@@ -58,8 +59,9 @@ impl<N: Stamped> Listed<N> {
     fn is_skewed(&self) -> bool {
         let max_upload_time =
             BUCKET_TOLERANCE + Duration::from_secs(self.bytes / MIN_UPLOAD_BYTES_PER_SECOND);
-        self.name.writer_time() != self.capped_time()
-            || self.name.writer_time() < self.stored.minus(max_upload_time)
+        let is_writer_ahead = self.name.writer_time() != self.capped_time();
+        let is_writer_behind = self.name.writer_time() < self.stored.minus(max_upload_time);
+        is_writer_ahead || is_writer_behind
     }
 }
 
@@ -71,11 +73,11 @@ impl<N: Stamped> Listed<N> {
 /// That rule prevents this failure: 1. a leader's clock is two hours behind; 2. its upload appears to be two hours older than it is;
 /// 3. a restore to a time within those hours selects that upload, and gets later data.
 pub(crate) fn end_times<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
-    let mut latest = Time::default();
+    let mut latest_preceding = Time::default();
     let end = |object: &Listed<N>| {
         let writer_time = object.name.writer_time();
-        let is_backdated = writer_time < latest.min(object.stored).minus(ORDER_TOLERANCE);
-        latest = latest.max(object.capped_time());
+        let is_backdated = writer_time < latest_preceding.min(object.stored).minus(ORDER_TOLERANCE);
+        latest_preceding = latest_preceding.max(object.capped_time());
         if is_backdated {
             object.stored
         } else {
@@ -96,23 +98,24 @@ pub(crate) fn remove_disordered_marks(
     previous_object: Option<&Listed>,
     object_time: Time,
 ) -> bool {
-    let (mut latest, mut is_disordered) = (Time::default(), false);
+    // `lower_bound` is the latest time that is known to precede the current mark.
+    let (mut lower_bound, mut has_removed) = (Time::default(), false);
     marks.retain(|mark| {
-        let earlier = previous_object.filter(|it| it.name.revision < mark.revision);
-        latest = latest.max(earlier.map_or(latest, Listed::capped_time));
+        let object_before_mark = previous_object.filter(|it| it.name.revision < mark.revision);
+        lower_bound = lower_bound.max(object_before_mark.map_or(lower_bound, Listed::capped_time));
         let time = Time(mark.millis);
-        let is_ordered =
-            latest.minus(ORDER_TOLERANCE) <= time && time.minus(ORDER_TOLERANCE) <= object_time;
+        let is_ordered = lower_bound.minus(ORDER_TOLERANCE) <= time
+            && time.minus(ORDER_TOLERANCE) <= object_time;
         if is_ordered {
-            latest = latest.max(time);
+            lower_bound = lower_bound.max(time);
         }
-        is_disordered |= !is_ordered;
+        has_removed |= !is_ordered;
         is_ordered
     });
-    is_disordered
+    has_removed
 }
 
-/// Returns a warning if the writers' clocks and the bucket's clock disagree on which objects existed at `time`.
+/// Returns a warning if a wrong clock may make a restore to `time` select the wrong objects.
 ///
 /// `first_upload` is the earliest bucket timestamp of the backup. If `time` is before it, the bucket may be a later copy, so a large
 /// difference between an object's two timestamps causes no warning by itself.
@@ -122,14 +125,17 @@ pub(crate) fn clock_warning<N: Stamped>(
     first_upload: Time,
 ) -> Option<String> {
     let end_times = end_times(history);
-    // The index of the object that follows the last one that had ended by `time`.
-    let first_incomplete = end_times
+    // The objects before this index count as ended by `time`. The object at this index is the next one.
+    let ended_count = end_times
         .iter()
         .rposition(|end| *end <= time)
         .map_or(0, |last| last + 1);
-    // A bucket on its writer's own disk shares the writer's wrong clock, so only the order of the objects reveals the error: the last
-    // object that had ended by `time` follows an object with a much later timestamp.
-    if let Some((last, earlier)) = history[..first_incomplete].split_last()
+    // The first check compares objects with each other. It is needed for a bucket on the writer's own disk, where both timestamps
+    // come from the same clock and so always agree. For example:
+    // 1. An object is uploaded at 12:00.
+    // 2. The clock is set back by two hours, and the next object gets 10:01 as both of its timestamps.
+    // 3. A restore to 11:00 selects the second object (`last`), although it was written after the one of 12:00 (`latest`).
+    if let Some((last, earlier)) = history[..ended_count].split_last()
         && let Some(latest) = earlier.iter().map(Listed::capped_time).max()
         && latest > time
         && latest.minus(BUCKET_TOLERANCE) > last.name.writer_time()
@@ -139,13 +145,17 @@ pub(crate) fn clock_warning<N: Stamped>(
             "{WRONG_CLOCK}: an upload of {writer_time} follows one of {latest}"
         ));
     }
+    // The second check compares the two timestamps of each object.
+    let may_be_later_copy = time < first_upload;
     let clocks_disagree = |(at, object): &(usize, &Listed<N>)| {
-        let existed_by_writer = object.name.writer_time() <= time;
-        let existed_by_bucket = object.stored <= time;
-        let is_backdated_across_time = existed_by_writer && end_times[*at] > time;
-        // Whether the object's timestamps can change which objects the restore uses.
-        let affects_choice = *at == first_incomplete || existed_by_writer != existed_by_bucket;
-        is_backdated_across_time || (affects_choice && object.is_skewed() && first_upload <= time)
+        // Each clock gives its own answer to whether the object existed at `time`.
+        let writer_says_existed = object.name.writer_time() <= time;
+        let bucket_says_existed = object.stored <= time;
+        // `end_times` has found the object backdated, and has moved its end from the writer's timestamp to after `time`.
+        let end_was_moved_later = writer_says_existed && end_times[*at] > time;
+        // A skew matters in the next object, whose marks give the revision at `time`, and wherever the two answers differ.
+        let skew_matters = *at == ended_count || writer_says_existed != bucket_says_existed;
+        end_was_moved_later || (skew_matters && object.is_skewed() && !may_be_later_copy)
     };
     let (_, object) = history.iter().enumerate().find(clocks_disagree)?;
     Some(format!(

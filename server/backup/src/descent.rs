@@ -33,7 +33,7 @@ pub struct Tip {
     pub position: Option<Position>,
     /// The newest base, if there is one, and the slices from its revision on.
     objects: Vec<Listed>,
-    /// The group's term at `position`.
+    /// The group's term at `position`, or 0 if there is no position.
     term: u64,
     /// The revision at which the group's key-value history was compacted at `position`.
     compacted: i64,
@@ -110,9 +110,9 @@ impl Tip {
             return Ok(Descent::Unknown);
         };
         // The history differs if the group has had a quorum recovery since the chain's end, or lacks a compaction that the chain has.
-        if self.recovery_count(self.term) < self.recovery_count(cut.term())
-            || cut.compacted() < self.compacted
-        {
+        let was_recovered_since = self.recovery_count(self.term) < self.recovery_count(cut.term());
+        let lacks_compaction = cut.compacted() < self.compacted;
+        if was_recovered_since || lacks_compaction {
             return Ok(Descent::Diverged);
         }
         // A compaction beyond the chain's end can drop changes that the chain lacks, so the two digests cannot be compared.
@@ -179,6 +179,7 @@ impl Archive {
     /// Resolves [`Descent::NeedsJoin`]: reads the whole chain, compacts it like the group, and compares the digests.
     pub fn descent_by_join(&self, tip: &mut Tip, cut: &Cut) -> Result<Descent, Error> {
         let plan = Plan::of_run(&tip.objects);
+        // Without a scratch file (`None`), the join only checks the objects, and produces no snapshot.
         let mut join = Join::new(plan.moment.revision, None);
         // The last two arguments collect verification results and progress, which this check does not need.
         let joined = self.join(
@@ -190,7 +191,7 @@ impl Archive {
         if unless_unreadable(joined)?.is_none() {
             return Ok(Descent::Unknown);
         }
-        // The flag makes the next slice record a current digest, so that the next leader need not read the chain again.
+        // `needs_digest` makes the next slice record a current digest, so that the next leader need not read the chain again.
         if let Some(position) = &mut tip.position {
             position.needs_digest = true;
         }

@@ -55,7 +55,7 @@ pub struct Claim {
     pub revision: i64,
     #[prost(uint64, tag = "4")]
     pub index: u64,
-    /// The backup is known to have all changes of the group up to this time.
+    /// The backup is known to have all changes of the group up to this time. The value 0 means that no such time is known.
     #[prost(uint64, tag = "5")]
     pub complete_millis: u64,
     /// The time of the group's last object.
@@ -93,6 +93,7 @@ impl Heartbeats {
     /// Adds a claim, unless a more advanced one is known for its group.
     pub fn note(&mut self, claim: Claim) {
         let known = self.claims.entry(claim.group).or_insert(claim);
+        // The derived order of `Claim` compares the end first, and then `complete_millis`.
         *known = claim.max(*known);
     }
 
@@ -130,6 +131,7 @@ impl Heartbeats {
     pub fn is_overdue(&self, complete: Time, now: Time) -> bool {
         self.newest.as_ref().is_some_and(|newest| {
             let interval = Duration::from_millis(newest.interval_millis);
+            // An idle node writes a heartbeat every `IDLE_INTERVALS` intervals. Three more intervals are a margin for delays.
             let max_silence = interval.saturating_mul(IDLE_INTERVALS + 3);
             complete < now.minus(max_silence).minus(GRACE)
         })
@@ -138,14 +140,15 @@ impl Heartbeats {
     /// Returns the time up to which `objects` has all changes of a group. Returns `None` if the objects end before the group's
     /// claim, which means that some are missing.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
-        let last = objects.last().filter(|it| it.name.timeline.group == group);
-        let time = last.map_or(Time::default(), Listed::capped_time);
-        let last = last.map(|object| object.name);
+        // `objects` may end with an object of an earlier group that this group has replaced. Such an object does not count.
+        let last_object = objects.last().filter(|it| it.name.timeline.group == group);
+        let last_upload = last_object.map_or(Time::default(), Listed::capped_time);
+        let last_name = last_object.map(|object| object.name);
         let Some(claim) = self.claims.get(&group) else {
-            return Some(time);
+            return Some(last_upload);
         };
-        let listed_end = last.map(|last| (last.timeline.number, last.revision, last.index));
-        (listed_end >= Some(claim.end())).then(|| time.max(Time(claim.complete_millis)))
+        let listed_end = last_name.map(|last| (last.timeline.number, last.revision, last.index));
+        (listed_end >= Some(claim.end())).then(|| last_upload.max(Time(claim.complete_millis)))
     }
 }
 

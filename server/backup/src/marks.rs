@@ -36,6 +36,7 @@ impl Marks {
         // If the clock goes back, `behind_since` follows it. Otherwise the backup would show no lag until the clock has caught up.
         self.behind_since = self.behind_since.map(|since| since.min(now));
         let last_revision = self.last_sample.map(|last| last.revision);
+        // The sampled revision never goes back. `None` is less than any revision, so it repeats the last sample's revision.
         let Some(revision) = revision.max(last_revision) else {
             return;
         };
@@ -63,6 +64,7 @@ impl Marks {
     fn thin(&mut self) {
         let (first, last) = (self.pending[0], self.pending[self.pending.len() - 1]);
         let span = last.millis.abs_diff(first.millis);
+        // The span has about `MAX_MARKS / 2` steps of this length at most, so about half of the space becomes free.
         let step = (2 * span / MAX_MARKS as u64 + 1).next_power_of_two();
         let steps = self.pending[1..].chunk_by(|a, b| a.millis / step == b.millis / step);
         let kept = steps.map(|marks| marks[marks.len() - 1]);
@@ -91,6 +93,7 @@ impl Marks {
         // `thin` drops marks only between two others, so `is_thinned` is cleared once fewer than two marks remain.
         self.is_thinned &= self.pending.len() > 1;
         self.behind_since = self.pending.first().map(|mark| Time(mark.millis));
+        // The upload may be ahead of the last sample. It then counts as a sample, so that `sample` does not report its revision as new.
         if self.last_sample.is_none_or(|last| last.revision < revision) {
             self.last_sample = Some(Mark {
                 millis: time.0,

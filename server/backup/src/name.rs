@@ -188,9 +188,9 @@ impl RecordsName {
 
 impl Name for RecordsName {
     fn parse(text: &str) -> Option<Self> {
-        let [generation, revision, term, time] = numbers(text.split_once('/')?.1)?;
+        let [timeline_and_generation, revision, term, time] = numbers(text.split_once('/')?.1)?;
         let name = Self {
-            position: ((generation.try_into().ok()?, revision), term),
+            position: ((timeline_and_generation.try_into().ok()?, revision), term),
             time: Time(time),
         };
         (name.to_string() == text).then_some(name)
@@ -199,10 +199,10 @@ impl Name for RecordsName {
 
 impl Display for RecordsName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (((generation, revision), term), Time(time)) = (self.position, self.time);
+        let (((timeline_and_generation, revision), term), Time(time)) = (self.position, self.time);
         write!(
             f,
-            "{RECORDS}/{generation:020}-{revision:020}-{term:020}-{time:020}"
+            "{RECORDS}/{timeline_and_generation:020}-{revision:020}-{term:020}-{time:020}"
         )
     }
 }

@@ -184,6 +184,7 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
     let mut ranges: Vec<Range> = Vec::new();
     for run in runs(line) {
         let base = run[0].name;
+        // `from` is 0 if the group was never compacted. The first revision is then 1.
         let (mut first, last) = (
             Moment {
                 revision: base.from.max(1),
@@ -235,7 +236,7 @@ pub fn plan(
         let (last, ranges) = (line[line.len() - 1].name, ranges(line));
         let Some(&Range { first, .. }) = ranges.first() else {
             // The line has no base. That is an error only for the newest line, because a deletion in progress briefly leaves an older
-            // line without a base. Each newer line has set one of the two nearest points.
+            // line without a base. A nearest point is known exactly if the loop has visited a newer line.
             if nearest_after.or(nearest_before).is_some() {
                 continue;
             }
@@ -269,6 +270,7 @@ pub fn plan(
                     moment,
                     ended_count,
                 } if moment.revision >= first.revision => Some((moment, ended_count)),
+                // The revision at that time precedes the line's first restorable one.
                 TimeLookup::Exact { moment, .. } => {
                     return Err(unrestorable_error(line, point, moment.revision));
                 }
@@ -294,6 +296,7 @@ pub fn plan(
             return plan_from_chain(line, point, moment, ended_count)
                 .ok_or_else(|| unrestorable_error(line, point, moment.revision));
         }
+        // The point precedes this line, so the search goes on in the next older one.
         nearest_after = Some(first);
     }
     Err(out_of_range_error(
@@ -418,6 +421,7 @@ fn revision_at(
     // - `is_contiguous`: no revision is missing between that object and `next`.
     // - `was_idle`: a mark shows that the group still had that object's revision at `time`.
     let is_contiguous = next.is_none_or(|Listed { name, .. }| {
+        // A slice begins after its `from`, whereas a base contains its `from`. A base's `from` may therefore be higher by one.
         name.from <= previous_end.revision + i64::from(name.is_base())
     });
     let was_idle = marks

@@ -60,7 +60,7 @@ impl Tenants {
         let group = wanted.groups[wanted.groups.len() - 1];
         let mut history = self.archive.history(&wanted.groups)?;
         // The nodes write periodic reports (heartbeats) to the bucket. Each entry (claim) states the revision at which a group's backup
-        // should end.
+        // should end. The claims count towards `highest`, because the newest objects may be lost.
         let claims = wanted.groups.iter();
         let claims = claims.filter_map(|group| self.heartbeats.claims.get(group));
         let highest = (history.iter().map(|object| object.name.revision))
@@ -122,6 +122,7 @@ impl Tenants {
         let requested_time = match point {
             Point::Newest => heartbeats.last()?,
             Point::At(time) if time > last_upload => time,
+            // The history goes on beyond this time. For a revision beyond the history, the planning reports an error.
             Point::At(_) | Point::Revision(_) => return None,
         };
         let Some(complete) = complete else {

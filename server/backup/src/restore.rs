@@ -193,6 +193,7 @@ impl Archive {
         let mut verdict = Verdict::default();
         match (self.plan(group, objects, Point::Newest), extent) {
             (Ok(plan), Extent::Newest) => self.verify_plan(&plan, &mut verdict, progress),
+            // With `Extent::All`, the loop below reads the objects, so only an error of the planning matters here.
             (planned, _) => verdict.errors.extend(planned.err()),
         }
         // A line has the objects of one timeline. A quorum recovery or a rollback reuses revisions, and so begins a new timeline.
@@ -234,6 +235,7 @@ impl Archive {
 
     fn verify_plan(&self, plan: &Plan, verdict: &mut Verdict, progress: &AtomicU64) {
         verdict.newest = Some(plan.moment);
+        // Without a scratch file (`None`), the join only checks the objects, and produces no snapshot.
         let mut join = Join::new(plan.moment.revision, None);
         let joined = self.join(plan, &mut join, verdict, progress);
         verdict.errors.extend(joined.err());
@@ -243,6 +245,7 @@ impl Archive {
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
         let (last, plan) = (chain_end(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);
+        // The objects that are not in the chain cannot be joined, so they are only authenticated.
         for object in run.iter().filter(|object| {
             plan.chain
                 .binary_search_by_key(&object.name, |it| it.name)

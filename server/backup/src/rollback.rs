@@ -36,6 +36,7 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
     // - A changed group must not undo a purge.
     // - An unchanged group must match its stored record.
     let is_valid_successor = |new: &GroupRecord| {
+        // After a recovery, every record counts as changed.
         let has_changed = current_generation > stored_generation || new.revision > stored_revision;
         match unmatched_groups.remove(&new.group_id) {
             None => has_changed,

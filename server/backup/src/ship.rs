@@ -140,6 +140,7 @@ impl Shipment {
             digest: self.cut.digest,
             settings_sum: self.cut.settings_sum(),
             marks: self.marks.clone(),
+            // `after` is `Some` if the cut also holds a slice, which is uploaded before this base.
             follows_slices: kind == Kind::Base && self.cut.after().is_some(),
             lacks_base: kind == Kind::Slice && self.lacks_base,
             is_thinned: self.is_thinned,
@@ -168,10 +169,11 @@ impl Archive {
             "a slice continues its chain"
         );
         let (piece, header) = shipment.name_and_header(Kind::Slice, position.revision);
+        let is_unchanged =
+            (piece.revision, header.settings_sum) == (position.revision, position.settings_sum);
+        // A slice must end at a later log index than its predecessor, so a new digest has to wait for a new log entry.
         let renews_digest = position.needs_digest && piece.index > position.index;
-        if (piece.revision, header.settings_sum) == (position.revision, position.settings_sum)
-            && !renews_digest
-        {
+        if is_unchanged && !renews_digest {
             return Ok(());
         }
         // The backup in the bucket is ahead of this replica, so a slice cannot continue it.
@@ -199,7 +201,8 @@ impl Archive {
     /// An object that is older than the shipment shows that the folder was not erased. The call then erases nothing.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
-        // A later object must have a later end as well as a later time. If this node's clock is behind, all objects have later times.
+        // An object counts as later only if both its time and its end are later. The time alone is not enough: if this node's clock
+        // is behind, older objects have later times too.
         let shipment_end = (shipment.timeline, shipment.cut.end());
         let is_shipment_or_later = |Listed { name, .. }: &Listed| {
             name.time == shipment.time

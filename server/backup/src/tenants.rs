@@ -266,14 +266,15 @@ impl Tenants {
     /// its backup had begun by `time`.
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
         let copies = &self.copies[..self.usable_copy_count];
-        let is_earlier = |end: &Time| time.is_none_or(|it| *end <= it);
+        let is_not_after_time = |end: &Time| time.is_none_or(|it| *end <= it);
         // `dates::end_times` returns the time of each copy, corrected for wrong clocks.
-        let Some(at) = dates::end_times(copies).iter().rposition(is_earlier) else {
+        let Some(at) = dates::end_times(copies).iter().rposition(is_not_after_time) else {
             return Ok(None);
         };
         let mut groups = self.groups_in(at)?;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
         // `known_tenants` has the tenants in this copy, except for a tenant whose only group is still being created or imported.
+        // `is_backed_up` is false for such a group. It is also false for a purged group, which `!is_live` includes again.
         let is_known = |group: &&GroupRecord| is_backed_up(group) || !is_live(group);
         let known_tenants: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
         groups.retain(is_served);
@@ -301,6 +302,7 @@ impl Tenants {
         if newest.state() != State::Purged {
             return Ok(Some(newest.clone()));
         }
+        // The timelines are searched from the newest to the oldest. `end` is the index after the current timeline's last copy.
         let mut end = self.usable_copy_count;
         for timeline in timelines(&self.copies[..end]).rev() {
             let indexes = end - timeline.len()..end;
@@ -327,9 +329,10 @@ impl Tenants {
             let record = groups
                 .filter(|other| tenant(other) == tenant(newest))
                 .max_by_key(|other| other.group_id);
-            if record.as_ref().is_some_and(|record| {
+            let is_after_purge = record.as_ref().is_some_and(|record| {
                 record.group_id == newest.group_id && record.state() == State::Purged
-            }) {
+            });
+            if is_after_purge {
                 indexes.end = middle;
             } else {
                 (indexes.start, found) = (middle + 1, record);

@@ -161,10 +161,10 @@ impl InitialCluster {
         let mut hash = Sha256::new_with_prefix(&self.token);
         self.initial_members()
             .for_each(|(_, url)| hash.update(format!("\0{}", url.address())));
-        let first = hash.finalize()[..8]
+        let first_bytes = hash.finalize()[..8]
             .try_into()
             .expect("a hash has 32 bytes");
-        u64::from_be_bytes(first).max(1)
+        u64::from_be_bytes(first_bytes).max(1)
     }
 
     /// Returns the node id and the first peer URL of each initial member. The ids count from 1.
@@ -296,6 +296,7 @@ async fn initial_identity_and_members(
     }
     // A cluster with one initial member gets a random id. The same flags may have started an earlier cluster, which has since gained
     // members. With a derived id, both clusters would have the same id, and those members would mistake this node for their peer.
+    // The range excludes 1, which is the default cluster id of `multiraft serve`.
     let cluster_id = match cluster.members[..] {
         [_] => stored_cluster_id.unwrap_or_else(|| rand::random_range(2..u64::MAX)),
         _ => cluster.derived_cluster_id(),
@@ -350,6 +351,7 @@ async fn initial_identity_and_members(
 ///
 /// `former` is the member's identity before the removal.
 pub(super) async fn rejoin_plan(setup: &Setup, former: Identity) -> Option<StartPlan> {
+    // With a timeout of zero, the peers are asked only once.
     let attempt = join_plan(setup, Duration::ZERO).await;
     let start_plan = attempt
         .inspect_err(|cause| tracing::debug!(%cause, "the member was not added again"))
@@ -411,6 +413,7 @@ async fn join_plan(setup: &Setup, timeout: Duration) -> Result<StartPlan, Failur
 /// Finds this member's id in a membership. Literal matches of its addresses are tried first, to avoid resolving host names.
 async fn find_own_id(cluster: &InitialCluster, membership: &Membership) -> Option<NodeId> {
     let mut members: Vec<_> = membership.members.iter().collect();
+    // `false` sorts first, so the literal matches lead.
     members.sort_by_key(|(_, member)| {
         !cluster
             .own_urls

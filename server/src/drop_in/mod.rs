@@ -4,7 +4,7 @@
 //! member's identity. The node itself is the same as in `multiraft serve`, and runs one Raft group, which is the etcd cluster.
 //!
 //! A *start script* is a script that was written to manage etcd. Such scripts inspect the member's files and log messages, so this
-//! module imitates both.
+//! module logs etcd's messages, and writes *placeholders* at the paths of etcd's files.
 //!
 //! A start script may remove a member while it is down, add it again, and then start it on its old data. The member then learns of
 //! its removal, moves the old data aside, and *rejoins* with its new id.
@@ -158,7 +158,8 @@ async fn run_member(
     setup: &Setup,
     start_plan: Option<StartPlan>,
 ) -> Result<Option<StartPlan>, Failure> {
-    // A rejoin is possible only after a restart, and only until the member is ready to serve.
+    // A rejoin is for a member that was removed and added again while it was down. It is therefore possible only after a restart,
+    // and only until the member is ready to serve.
     let mut may_rejoin = start_plan.is_none();
     // This future completes only if the group fails to start.
     let start_and_serve = async {
@@ -173,7 +174,7 @@ async fn run_member(
         tokio::join!(serve::feed_watchdog(node), node.log_connections());
         std::future::pending().await
     };
-    // `start_failure` is `None` if the member was removed.
+    // `start_failure` is `None` if the member was removed, and `Some` if it has failed to create or join the group.
     let start_failure: Option<Failure> = tokio::select! {
         biased;
         () = node.removed() => None,
@@ -184,16 +185,22 @@ async fn run_member(
             return Ok(None);
         }
         failure = start_and_serve => {
-            // A member whose data directory has or had the group does not try to rejoin after a failure.
+            // A member whose data directory has or had the group learns of a removal through `removed`, so its failure is final.
             if node.knows_group() {
                 return Err(failure);
             }
+            // Without the group, a removal shows only as a failed start, so a rejoin is tried below:
+            // 1. The first start stores the member's id, and is interrupted before it creates the group.
+            // 2. A start script removes the member, and adds it again with a new id.
+            // 3. This start fails, because the peers no longer list the stored id.
             Some(failure)
         }
     };
-    // The node has no replica at this point. Without the placeholder of etcd's database, start scripts see that it has no data.
+    // The node has no replica: the removal has deleted it, or the start has not created it. Start scripts take the placeholder at
+    // `member/snap/db` as a sign that the member has data, so that file must go too.
     with_data_dir_context(setup, setup.data_dir.remove_database_placeholder())?;
-    // The peers are asked for a new id only now. Their member lists alone would not prove a removal, because a peer may be lagging.
+    // `rejoin_plan` asks the peers whether they list this member under a new id. It must not run while the node has a replica: a
+    // lagging peer may list an outdated id, and the member would then give up valid data.
     if may_rejoin
         && !setup.forces_new_cluster
         && let Some(rejoin_plan) = cluster::rejoin_plan(setup, identity_of(node)).await

@@ -58,6 +58,7 @@ impl Setup {
             .text("name")
             .unwrap_or("default")
             .clone_into(&mut member.name);
+        // The id 1 is a placeholder. `start_node` sets the real one.
         let mut config = Config::new(NodeId::new(1).expect("1 is an id"));
         let root = flags
             .text("data-dir")
@@ -115,6 +116,7 @@ impl Setup {
             .split_whitespace()
             .filter_map(to_argument)
             .chain(["--node=1".to_owned()]);
+        // The parser must not read environment variables, because `flags` includes them already.
         let command = Given::augment_args(Command::new(super::NAME).no_binary_name(true))
             .mut_args(|flag| flag.env(None));
         let given = command
@@ -149,7 +151,7 @@ impl Setup {
     fn set_limits(&mut self, flags: &Flags) -> Result<(), String> {
         let (config, tuning) = (&mut self.config, &mut self.tuning);
         if let Some(quota) = flags.number("quota-backend-bytes", i64::MAX)? {
-            config.quotas.bytes.all = quota.try_into().unwrap_or(0); // a negative quota means no limit
+            config.quotas.bytes.all = quota.try_into().unwrap_or(0); // a negative quota becomes 0, which means no limit
         }
         override_if_given(
             &mut config.snapshot_entry_threshold,
