@@ -14,7 +14,7 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! `Replica::transitions()` returns the progress of these steps. That struct is allocated on demand, because most replicas need none.
+//! `Replica::transitions()` returns the struct that tracks these steps. It allocates the struct on first use.
 
 use bytes::Bytes;
 
@@ -70,8 +70,8 @@ pub(super) struct AppendedChange {
     pub(super) requested_at: u64,
     /// The term of the change's entry. Another leader may have put a different entry at that index.
     term: Term,
-    /// The resulting membership, once the change is in effect. The response still waits until the entry is applied. Until
-    /// then, the leader would refuse the caller's next change.
+    /// The resulting membership, or `None` while the change is not in effect. The response also waits until the entry is applied,
+    /// because the leader would refuse the caller's next change before that.
     membership: Option<Membership>,
 }
 
@@ -113,7 +113,8 @@ impl<P, R> Replica<P, R> {
 
     /// Submits committed blocks (runs of entries) to the apply stage, or holds them back if a change is pending (step 1).
     ///
-    /// If a replica with data gets entries that have only headers, the group has made it a witness. It then abandons its state.
+    /// Only a witness is sent headers without payloads. A replica with data that gets such entries has therefore been made a witness,
+    /// and abandons its state.
     pub(super) fn submit_committed(&mut self, turn: &mut Turn<P, R>, blocks: Vec<Block>) {
         let Some(last_index) = blocks.last().map(Block::last) else {
             return;
@@ -126,8 +127,9 @@ impl<P, R> Replica<P, R> {
             self.transitions()
                 .committed_changes
                 .extend(decode_changes(&blocks));
-            turn.groups_to_reconfigure.insert(self.group); // even if no change decodes, so that the held tasks are released
-            self.transitions().held_apply_tasks.get_or_insert_default();
+            // Step 2 runs even if no change decodes, because the held tasks would otherwise never be released.
+            turn.groups_to_reconfigure.insert(self.group);
+            self.transitions().held_apply_tasks.get_or_insert_default(); // starts to hold tasks back
             turn.out.wants_turn = true;
         } else if self.transitions.is_some() {
             // The leader appends an empty command in place of a change that it refuses. These blocks contain no change, so a caller
@@ -174,13 +176,13 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn reconfigure(&mut self, turn: &mut Turn<P, R>) {
         let old_membership_index = self.raft.membership().index;
-        // The index of the last change before which this replica was a witness. If the replica ends up as a member with data, this is
-        // the change that has made it one.
-        let mut last_witness_change = Index::ZERO;
+        // The index of the last change that found this replica a witness, or zero if none did. If the replica is no witness after the
+        // loop, that change has made it a member with data.
+        let mut last_change_as_witness = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
             if self.raft.is_witness() {
-                last_witness_change = index;
+                last_change_as_witness = index;
             }
             self.step_core(turn, Input::ConfChange(index, Box::new(change)));
             turn.memberships.share(&mut self.raft); // groups with equal memberships share one copy
@@ -191,6 +193,7 @@ impl<P, R> Replica<P, R> {
                     membership: self.raft.shared_membership(),
                     changed: changed_nodes(&old, membership),
                 });
+                // The change is in effect. A caller that waits at this index gets the result only if the entry is its own (same term).
                 let term = self.raft.log().term(index);
                 if let Some(transitions) = &mut self.transitions
                     && let Some(appended) = transitions.appended_changes.get_mut(&index)
@@ -202,15 +205,15 @@ impl<P, R> Replica<P, R> {
         }
         let was_witness = self.update_witness_flag(); // true only if the replica has just ceased to be a witness
         self.refuse_reads_as_witness(turn);
-        // All changes up to this index have now been passed to the core. Those that have not taken effect fail at the end.
+        // The core has now seen all changes up to this index. Any of them that has not taken effect counts as refused below.
         let submitted_index = self.submitted_index;
         if self.raft.membership().index == old_membership_index {
-            self.release_held_apply_tasks(turn);
+            self.release_held_apply_tasks(turn); // no change has taken effect, so step 3 has no write to wait for
         } else {
             self.write_description(turn);
         }
         if was_witness {
-            self.request_state_as_former_witness(turn, last_witness_change);
+            self.request_state_as_former_witness(turn, last_change_as_witness);
         }
         self.mark_dirty(turn); // the core's output is collected at the end of the turn
         self.on_membership_changed(turn);
@@ -222,7 +225,8 @@ impl<P, R> Replica<P, R> {
     /// the group after a loss of data, and exporting the replica's data to a file before its deletion.
     pub(super) fn encoded_description(&self) -> Bytes {
         let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
-        if self.raft.membership_after_export().is_some() {
+        let awaits_export = self.raft.membership_after_export().is_some();
+        if awaits_export {
             Description::with_export_note(&encoded)
         } else {
             encoded
@@ -270,7 +274,7 @@ impl<P, R> Replica<P, R> {
         self.release_held_apply_tasks(turn);
     }
 
-    /// Runs step 3, unless another change is still pending.
+    /// Runs step 3, unless a change still waits for step 2, or a description write is not durable yet.
     fn release_held_apply_tasks(&mut self, turn: &mut Turn<P, R>) {
         if !self.has_transition(Transitions::is_reconfiguring) {
             let held_apply_tasks = self
@@ -296,6 +300,8 @@ impl<P, R> Replica<P, R> {
         if index > self.submitted_index.max(self.raft.membership().index) {
             return self.transitions().appended_changes.insert(index, appended);
         }
+        // The entry is already processed. The caller gets a success only if its own entry is applied, and has produced the current
+        // membership. Otherwise the outcome is unknown.
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();
         let is_same_entry =

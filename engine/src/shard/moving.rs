@@ -5,13 +5,13 @@
 //! with the group. A move has three steps, each of which is named after the [`ShardInput`] that it involves:
 //!
 //! ```text
-//! 1. Move      The source shard submits no more entries of the group, and sends Detach to its apply stage.
-//!              It queues the group's inputs that may need the apply stage.
+//! 1. Move      The source shard stops applying the group's entries, and asks its apply stage for the apply state.
+//!              It queues the group's inputs that may need that state.
 //! 2. Detached  The apply stage returns the group's apply state. All inputs for the group are queued from now on.
 //! 3. Adopt     When the group's last write is durable, the destination gets the replica and the queued inputs.
 //! ```
-//! The move is cancelled if step 3 times out, or if the replica starts work that cannot move, such as a snapshot. The apply state
-//! then returns to the source shard's apply stage.
+//! The move is cancelled if that write takes too long, or if the replica starts work that cannot move, such as a snapshot. The apply
+//! state then returns to the source shard's apply stage.
 //!
 //! The log and the state machine are unaffected, because the group has no work in flight when it moves. The source shard forwards
 //! inputs that still arrive for the group.
@@ -80,7 +80,7 @@ impl<P, R> Moved<P, R> {
 /// collects the replica's messages and writes. The units are summed in fixed windows of time.
 #[derive(Debug, Default)]
 pub(super) struct RecentLoad {
-    /// The number of the current window.
+    /// The number of the current window, which is the last one in which load was added.
     window: u32,
     /// The load of the current window.
     units: u32,
@@ -106,7 +106,7 @@ impl RecentLoad {
     fn recent(&self, tick: u64) -> u64 {
         match window(tick).saturating_sub(self.window) {
             0 => u64::from(self.previous_units) + u64::from(self.units),
-            1 => self.units.into(),
+            1 => self.units.into(), // the window of `tick` has no load yet, so `units` belongs to the window before it
             _ => 0,
         }
     }
@@ -130,11 +130,13 @@ impl<P, R> Replica<P, R> {
             && !self.raft.is_quiesced()
     }
 
-    /// Gives the apply state to this shard's apply stage, and registers there the proposals that were appended during the move.
+    /// Ends a completed or cancelled move: gives the apply state to this shard's apply stage. The proposals that were appended during
+    /// the move follow it, because the apply stage responds to their clients.
     fn attach(&mut self, turn: &mut Turn<P, R>, apply_state: ApplyState<P>) {
         turn.out
             .apply
             .push(ApplyTask::Attach(self.group, apply_state));
+        // `transitions()` returns the state that a replica needs only temporarily, as during a move or a membership change.
         let proposals = self.transitions().detached_proposals.take();
         for (index, term, waiter) in proposals.unwrap_or_default() {
             let task = ApplyTask::Await(self.group, index, term, waiter);
@@ -189,7 +191,7 @@ impl<P, R> Shard<P, R> {
             && !turn.scheduled_removals.contains_key(&group);
         let replica = groups.get_mut(&group).filter(|replica| replica.may_move());
         if let Some(replica) = replica.filter(|_| is_possible) {
-            // This marks the replica as moving. Newly appended proposals wait in the list until the apply state is attached again.
+            // `Some` marks the replica as moving. Newly appended proposals wait in the list until the apply state is attached again.
             replica.transitions().detached_proposals = Some(Vec::new());
             replica.mark_dirty(turn); // its pending writes must start in this turn, because the move waits for them
             turn.out.apply.push(ApplyTask::Detach(group));
@@ -248,7 +250,7 @@ impl<P, R> Shard<P, R> {
     /// Completes the move, cancels it, or keeps waiting for the group's last write. Called in each iteration of the loop.
     pub(super) fn advance_move(&mut self) {
         let Some(mut moving) = self.moving.take_if(|moving| moving.detached.is_some()) else {
-            return;
+            return; // no move is in progress, or it has not reached step 2
         };
         let Some(DetachedState {
             apply_state,
@@ -263,16 +265,17 @@ impl<P, R> Shard<P, R> {
         // truncated the acknowledged entries.
         let mut held_messages = self.in_flight.iter().flat_map(|batch| &batch.messages);
         let turn = &mut self.turn;
-        let must_wait = turn.scheduled_removals.contains_key(&group)
-            || held_messages.any(|envelope| envelope.group == group);
+        let has_held_messages = held_messages.any(|envelope| envelope.group == group);
+        // A replica that is about to be deleted stays here too. Its deletion then ends the move.
+        let must_wait = has_held_messages || turn.scheduled_removals.contains_key(&group);
+        let has_timed_out = turn.ticks > detached_at + MOVE_TIMEOUT_TICKS;
         match self.groups.get_mut(&group) {
-            None => self.fail_waiting_proposals(apply_state), // the group was removed
-            Some(replica)
-                if !replica.may_move() || turn.ticks > detached_at + MOVE_TIMEOUT_TICKS =>
-            {
+            None => self.fail_waiting_proposals(apply_state), // the replica was deleted
+            Some(replica) if !replica.may_move() || has_timed_out => {
                 replica.attach(turn, apply_state); // cancels the move
             }
             Some(replica) if must_wait || replica.raft.has_writes() => {
+                // The move is put back unchanged, and the next call checks it again.
                 moving.detached = Some(DetachedState {
                     apply_state,
                     detached_at,
@@ -376,10 +379,12 @@ impl<P, R> Shard<P, R> {
                 for envelope in diverted.collect::<Vec<_>>() {
                     let group = envelope.group;
                     if matches!(envelope.message, Message::Rest { .. }) {
-                        // `Rest` asks a follower to quiesce. The shard declines it with `WakeUp`, and does not pass it on. Otherwise:
+                        // `Rest` asks a follower to quiesce. The shard declines it with `WakeUp`. Passing it on would allow this:
                         // 1. The leader dies after it has sent `Rest`.
                         // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
                         // 3. The follower suspends its timer, and never notices that its leader is dead.
+                        //
+                        // `WakeUp` is valid in any term, so the response can carry term zero.
                         self.turn
                             .out
                             .send
@@ -400,10 +405,11 @@ impl<P, R> Shard<P, R> {
                 self.on_input(ShardInput::Unsent(appends));
             }
             input => {
-                // An input that may need the apply stage is queued from step 1 on. All others are queued only from step 2 on.
+                // An input that may need the apply state is queued from step 1 on. All others are queued only from step 2 on.
                 let is_diverted = |&group: &GroupId| {
-                    let needs_apply_state = self.is_group_moving(group) && !is_raft_only(&input);
-                    self.must_queue_or_forward(group) || needs_apply_state
+                    let is_queued_early =
+                        self.is_group_moving(group) && may_need_apply_state(&input);
+                    self.must_queue_or_forward(group) || is_queued_early
                 };
                 match input.group().filter(is_diverted) {
                     Some(group) => self.queue_or_forward(group, input),
@@ -435,9 +441,12 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// Whether an input concerns only the Raft protocol. It cannot affect the state machine, so it need not wait for the apply stage.
-fn is_raft_only<P, R>(input: &ShardInput<P, R>) -> bool {
-    matches!(
+/// Whether handling an input may need the group's apply state. That is assumed for all inputs except those listed here.
+///
+/// The listed inputs give the apply stage no task during a move. A proposal or a membership change is only appended to the log, and is
+/// applied after the move. A read only waits until its index is applied.
+fn may_need_apply_state<P, R>(input: &ShardInput<P, R>) -> bool {
+    !matches!(
         input,
         ShardInput::Propose(..)
             | ShardInput::Read(..)

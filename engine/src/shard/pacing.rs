@@ -55,7 +55,7 @@ impl LogWriters {
 /// A shard's record of whether several groups have written to the log recently.
 #[derive(Debug, Default)]
 pub(super) struct LogSharing {
-    /// The counter of [`LogWriters`] at the last update.
+    /// The value of `LogWriters::group_switches` at the last update.
     group_switches: u64,
     /// The log counts as shared before this tick.
     shared_until: u64,
@@ -108,14 +108,12 @@ impl HeldProposals {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Whether pacing is not paused, and both conditions for holding proposals are met. `turn` holds the state that a shard's
-    /// replicas share.
-    ///
-    /// Despite its name, `uncommitted_bytes` counts a proposal until it is applied.
+    /// Whether pacing is active, and both conditions for holding proposals are met. `turn` is the common state of a shard's replicas.
     fn must_hold_proposals(&self, turn: &Turn<P, R>) -> bool {
         let is_paused = turn.ticks < self.pacing_resumes_at;
         let is_log_shared = turn.ticks < turn.log_sharing.shared_until;
-        !is_paused && is_log_shared && self.raft.uncommitted_bytes() > turn.limits.append_bytes / 4
+        let unapplied_bytes = self.raft.uncommitted_bytes(); // this count includes a proposal until it is applied
+        !is_paused && is_log_shared && unapplied_bytes > turn.limits.append_bytes / 4
     }
 
     /// Passes a local or forwarded proposal to Raft, or holds it. It is always held if earlier ones are, so that the order is kept.
@@ -142,9 +140,9 @@ impl<P, R> Replica<P, R> {
             return;
         };
         let limits = &turn.limits;
-        if held_proposals.is_too_slow(limits)
-            || self.raft.uncommitted_bytes() + held_proposals.bytes > limits.uncommitted_bytes
-        {
+        let is_over_limit =
+            self.raft.uncommitted_bytes() + held_proposals.bytes > limits.uncommitted_bytes;
+        if held_proposals.is_too_slow(limits) || is_over_limit {
             self.pacing_resumes_at =
                 turn.ticks + PAUSE_ELECTION_TIMEOUTS * u64::from(limits.election_ticks);
         }
@@ -156,7 +154,7 @@ impl<P, R> Replica<P, R> {
             }
             held_proposals.bytes -= proposal.bytes;
             held_proposals.released_bytes += proposal.bytes as u64;
-            self.step_core(turn, proposal.input);
+            self.step_core(turn, proposal.input); // like `step`, but without `mark_dirty`: the caller collects Raft's output next
         }
     }
 }

@@ -22,7 +22,7 @@ const BUDGET_IN_SNAPSHOT_THRESHOLDS: u64 = 8;
 /// The minimum budget is this size, or a quarter of the snapshot threshold if that is smaller. It applies even on a full disk, so
 /// that a few appends in flight do not cause a snapshot.
 const MIN_BUDGET_BYTES: u64 = 16 << 20;
-/// The fixed cost of sending any snapshot, expressed in bytes. It is added to the snapshot's size when backlogs are compared.
+/// The fixed cost of sending any snapshot, expressed in bytes. A snapshot's cost is its size plus this overhead.
 const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
 /// The factor by which a second snapshot to the same peer counts as more expensive, because it also wastes the first one.
 const SECOND_SNAPSHOT_COST_FACTOR: u64 = 4;
@@ -40,9 +40,9 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns the cost of keeping the backlog: its size divided by the cost of the snapshot that it avoids. The result is a
-    /// fixed-point number with 32 fractional bits.
-    fn cost(&self) -> u128 {
+    /// Returns the backlog's size divided by the cost of the snapshot that it avoids. The lower this ratio is, the more the backlog
+    /// is worth keeping. The result is a fixed-point number with 32 fractional bits.
+    fn size_to_cost_ratio(&self) -> u128 {
         let weight = if self.was_snapshot_sent {
             SECOND_SNAPSHOT_COST_FACTOR
         } else {
@@ -114,8 +114,8 @@ impl PeerBudget {
         self.backlogs_by_shard.lock().insert(shard, backlogs);
     }
 
-    /// Returns the groups of all shards whose backlogs do not fit into the budget. The backlogs with the lowest cost are kept first.
-    /// `threshold_bytes` is the snapshot threshold, and `log_space` says whether the log's disk is full.
+    /// Returns the groups of all shards whose backlogs do not fit into the budget. The backlogs with the lowest ratio of size to
+    /// snapshot cost are kept first. `threshold_bytes` is the snapshot threshold, and `log_space` says whether the log's disk is full.
     pub(super) fn groups_over_budget(&self, threshold_bytes: u64, log_space: Room) -> Vec<GroupId> {
         let mut backlogs = Vec::from_iter(self.backlogs());
         let state_sizes = backlogs.iter().map(|(_, backlog)| backlog.state_bytes);
@@ -123,10 +123,10 @@ impl PeerBudget {
         let desired_bytes = threshold_bytes
             .saturating_mul(BUDGET_IN_SNAPSHOT_THRESHOLDS)
             .saturating_add(largest_state_bytes);
-        let max_bytes = self.spare_bytes(log_space) / 2;
+        let max_bytes = self.spare_bytes(log_space) / 2; // backlogs get at most half of the spare space
         let min_bytes = MIN_BUDGET_BYTES.min(threshold_bytes / 4);
-        let mut remaining_bytes = desired_bytes.min(max_bytes).max(min_bytes);
-        backlogs.sort_by_cached_key(|(_, backlog)| backlog.cost());
+        let mut remaining_bytes = desired_bytes.min(max_bytes).max(min_bytes); // the minimum wins if it exceeds the maximum
+        backlogs.sort_by_cached_key(|(_, backlog)| backlog.size_to_cost_ratio());
         let mut groups_over_budget = Vec::new();
         for (group, backlog) in backlogs {
             match remaining_bytes.checked_sub(backlog.bytes) {
@@ -137,7 +137,8 @@ impl PeerBudget {
         groups_over_budget
     }
 
-    /// Returns the free disk space that optional work may use.
+    /// Returns the free disk space that optional work, such as keeping a backlog, may use. A `Busy` log has a long write queue, but
+    /// no lack of space.
     fn spare_bytes(&self, log_space: Room) -> u64 {
         match log_space {
             Room::Full => 0,

@@ -80,7 +80,8 @@ impl Failure {
 pub(super) struct Failures {
     /// The reason why the replica does not serve. It is cleared when the state is repaired.
     current: Option<Failure>,
-    /// The index at which the state last failed, and the remedy that was chosen.
+    /// The index at which the state last failed, and the remedy that was chosen. It outlasts the repair, so that another failure at
+    /// that index leads to the next remedy.
     last_attempt: Option<(Index, Remedy)>,
     /// The number of rounds that have not got past the index in `last_attempt`.
     failed_rounds: u32,
@@ -108,12 +109,14 @@ impl Failures {
         let remedy = match (error, self.last_attempt) {
             // The data needs a newer release of this program, so no snapshot can help.
             (GroupError::NewerVersion(_), _) => Remedy::Wait,
+            // The state machine has not got past the previous failure, so the remedy that was tried has not helped.
             (GroupError::Damaged(_), Some((failed_index, tried))) if index <= failed_index => {
                 match tried {
                     Remedy::OwnSnapshot => Remedy::PeerSnapshot,
                     Remedy::PeerSnapshot | Remedy::Wait => Remedy::Wait,
                 }
             }
+            // This is the first failure, or one at a later entry. The first round begins.
             (GroupError::Damaged(_), _) => {
                 self.failed_rounds = 0;
                 Remedy::OwnSnapshot
@@ -160,8 +163,8 @@ impl<P, R> Replica<P, R> {
     /// Handles the apply stage's report that it has halted this group at `index`.
     ///
     /// The report is outdated if the replica has meanwhile become a witness (a voter without state), or if it already needs or restores
-    /// a snapshot. The failed state is not used again then, so the halt is just ended. No entry is submitted to the apply stage
-    /// before a new state is in place.
+    /// a snapshot. No remedy starts then, and the apply stage is told to resume. That is safe, because it gets no entry to apply before
+    /// a new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
         if self.is_witness || self.awaits_state() {
             if self.raft.log().needs_snapshot() {
@@ -192,7 +195,7 @@ impl<P, R> Replica<P, R> {
         failures.wait_ticks = if may_be_transient {
             failures.next_wait_ticks(turn)
         } else {
-            0
+            0 // no further round is scheduled
         };
         // `StateLost` makes the Raft core restore the given snapshot, or request one from a peer if none is given.
         let input = match remedy {
@@ -251,6 +254,7 @@ impl<P, R> Replica<P, R> {
         self.raft.discard_witness_entries(added_at);
         self.raft.evict_entries(); // empties the entry cache, because only a read from disk detects missing payloads
         self.step(turn, Input::StateLost(None));
+        // The state is missing, which is reported like damage. A withdrawal would mean that the data is intact.
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
         self.stop_serving(turn, error);
     }
@@ -272,7 +276,8 @@ impl<P, R> Replica<P, R> {
         let group = self.group;
         if self.awaits_state() {
             tracing::error!(%group, %index, "an entry that is not applied cannot be read: its own snapshot or a peer's replaces the state");
-            if self.raft.log().needs_snapshot() && self.snapshots.index() >= index {
+            let is_covered_by_own_snapshot = self.snapshots.index() >= index;
+            if self.raft.log().needs_snapshot() && is_covered_by_own_snapshot {
                 self.step(turn, Input::StateLost(self.snapshot_to_replay_from()));
             }
             let error = GroupError::Damaged(format!("entry {index} cannot be read"));
@@ -286,8 +291,9 @@ impl<P, R> Replica<P, R> {
     /// Compacts unreadable entries once a snapshot covers them. Until then, their log file and all later ones stay on the disk.
     pub(super) fn compact_unreadable(&mut self, turn: &mut Turn<P, R>) {
         let unreadable = self.raft.log().unreadable(); // the last unreadable index, or zero if there is none
-        let is_covered = self.is_witness || unreadable <= self.snapshots.durable_index();
-        if unreadable > Index::ZERO && is_covered {
+        // A witness has no state to rebuild from its entries, so it needs no snapshot.
+        let may_compact = self.is_witness || unreadable <= self.snapshots.durable_index();
+        if unreadable > Index::ZERO && may_compact {
             self.compact(turn, unreadable);
         }
     }
@@ -304,7 +310,7 @@ impl<P, R> Replica<P, R> {
         turn.emit(GroupEvent::Halted { group, error }); // this event reports a withdrawal too
     }
 
-    /// Resumes serving if the replica had stopped and its state is usable again.
+    /// Resumes serving if the replica had stopped, and the repair or the withdrawal has ended.
     pub(super) fn maybe_serve_again(&mut self, turn: &mut Turn<P, R>) {
         if self.failure().is_none() || !self.may_serve() {
             return;

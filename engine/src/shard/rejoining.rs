@@ -61,13 +61,14 @@ impl<P, R> Replica<P, R> {
         if let Some(desired_member) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
             tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
+            // A rejoin that is already in progress keeps its role and address.
             let desired_member = self.raft.rejoins_as().cloned().unwrap_or(desired_member);
             self.start_or_resume_rejoin(turn, desired_member);
         }
     }
 
-    /// Makes the replica stop serving and ask to join as `desired_member`. Called after a rollback, and when a replica is created or
-    /// loaded whose stored metadata names a desired role and address.
+    /// Makes the replica stop serving and ask to join as `desired_member`. Called after a rollback. Also called for a newly created or
+    /// loaded replica, if its stored metadata names a desired role and address.
     ///
     /// The call has no effect if the replica already has that role and address. A completed rejoin stays in the stored metadata until
     /// the next membership change, so a restart can still find it there.
@@ -77,6 +78,7 @@ impl<P, R> Replica<P, R> {
         }
         self.raft.set_rejoins_as(Some(desired_member.clone()));
         self.stop_serving(turn, self.withdrawal_during_rejoin());
+        // The comparison with an empty membership makes the event list every member as changed.
         turn.emit(GroupEvent::MembershipChanged {
             group: self.group,
             membership: self.raft.shared_membership(),
@@ -130,7 +132,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Stops serving, because a peer's membership records another incarnation of this node. Deletes the replica if it may rejoin.
+    /// Stops serving, because a peer's membership records another incarnation of this node. If the rejoin may start, the replica is
+    /// deleted, and an empty one then takes its place and asks to join (`removal.rs`).
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
         if self.failure().is_none() {
             let remedy = match turn.rejoin_policy {
@@ -140,8 +143,8 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` chooses the role and address for a rejoin that may start now. It returns `None` while a replica with data
-        // waits for a quorum to confirm that it is uncounted.
+        // `rejoin_member` chooses the desired role and address. It returns `None` while a replica with data waits for a quorum to
+        // confirm that it is uncounted. `set_rejoins_as` stores the choice, and thereby starts the rejoin.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -151,9 +154,11 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Handles the leader's refusal of the rejoin. The replica usually retries, because an operator can fix the cause. It gives up
-    /// if the group has recorded a different role for it, or if a `Leave` call is waiting.
+    /// if the group has recorded a different role for it, or if the application waits in a `Leave` call to take it out of the group.
     pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
-        if self.transitions().last_rejoin_refusal.replace(reason) != Some(reason) {
+        // `transitions()` returns the state that a replica needs only temporarily. A repeated reason is not logged again.
+        let previous_reason = self.transitions().last_rejoin_refusal.replace(reason);
+        if previous_reason != Some(reason) {
             tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
         }
         if reason == JoinRefusal::OtherRole || !self.transitions().leave_callers.is_empty() {
@@ -169,7 +174,7 @@ impl<P, R> Replica<P, R> {
         self.raft.set_rejoins_as(None);
         if !self.transitions().leave_callers.is_empty() {
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
-            turn.out.wants_turn = true;
+            turn.out.wants_turn = true; // the shard runs its loop again at once, without waiting for an input
         }
     }
 }
@@ -200,7 +205,8 @@ impl<P, R> Shard<P, R> {
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
         let has_join_caller =
             replica.has_transition(|transitions| !transitions.join_callers.is_empty());
-        (replica.raft.rejoins_as().is_some() && replica.raft.is_joining())
-            .then_some((&recorded.address, has_join_caller))
+        // A rejoining replica is `is_joining` until the group has added it again. Its later requests replace no incarnation.
+        let asks_to_replace = replica.raft.rejoins_as().is_some() && replica.raft.is_joining();
+        asks_to_replace.then_some((&recorded.address, has_join_caller))
     }
 }

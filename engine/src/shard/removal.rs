@@ -41,10 +41,9 @@ pub(super) struct PendingRemoval {
     pub leave_callers: Vec<LeaveReply>,
     /// The rejoin that follows the deletion, if any.
     rejoin: Option<Rejoin>,
-    /// The contents of the replica's record (step 2).
+    /// The contents of the replica's record (step 2): its term and vote, and its last membership.
     retained: (HardState, Membership),
-    /// Whether the replica was quarantined, which means that its disk may have lost a vote or an entry. It may then have taken part in
-    /// its group even if its term is zero.
+    /// Whether the replica was quarantined, which means that its disk may have lost a vote or an entry.
     was_quarantined: bool,
     /// Whether the write of step 2 is durable.
     is_durable: bool,
@@ -76,6 +75,8 @@ impl PendingRemoval {
     }
 
     /// Whether the log must keep a record of the replica, because it may have taken part in its group.
+    ///
+    /// A term or a membership index above zero shows that it has. A quarantined replica may have lost that evidence.
     fn needs_record(&self) -> bool {
         let (hard_state, membership) = &self.retained;
         hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_quarantined
@@ -100,8 +101,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Emits the events for this node's removal, and clears the group's peer addresses.
-    fn emit_removal(&self, turn: &mut Turn<P, R>, membership: &Membership) {
+    /// Emits the events which report that this node has left the group, and clears the group's peer addresses.
+    fn announce_leaving(&self, turn: &mut Turn<P, R>, membership: &Membership) {
         let (group, old) = (self.group, self.raft.membership());
         if !self.raft.is_joining() && old != membership {
             turn.emit(GroupEvent::MembershipChanged {
@@ -130,12 +131,13 @@ impl<P, R> Shard<P, R> {
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
         let retained = (stored.hard_state, membership.clone().into());
         self.left_groups.insert(stored.group, retained);
+        // During a rejoin, the record (`meta`) also has the role and address with which the replica asks to join.
         if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
             self.rejoin(stored.group, Rejoin::resumed(desired_member), membership);
         }
     }
 
-    /// Returns the last known membership of a replica that is being deleted in order to rejoin.
+    /// Returns the old replica's last known membership, if the group has a pending rejoin (see `pending_rejoin`).
     pub(super) fn membership_before_rejoin(&self, group: GroupId) -> Option<&Membership> {
         match self.removing.get(&group) {
             Some(removing) if removing.has_deletion_failed => None,
@@ -151,7 +153,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Returns the rejoin that waits for the deletion of the group's replica.
+    /// Returns the rejoin that waits for the deletion of the group's replica, or after that for the deletion of orphan snapshots.
+    /// Returns `None` if step 3 has failed, because no rejoin starts before the next startup then.
     pub(super) fn pending_rejoin(&mut self, group: GroupId) -> Option<&mut Rejoin> {
         match self.removing.get_mut(&group) {
             Some(removing) => removing
@@ -179,7 +182,7 @@ impl<P, R> Shard<P, R> {
     /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
     pub fn discard(&mut self, group: GroupId) {
         self.with_replica(group, |replica, turn| {
-            replica.raft.set_rejoins_as(None);
+            replica.raft.set_rejoins_as(None); // cancels a rejoin that is in progress
             let membership = replica.raft.membership().clone();
             turn.scheduled_removals.insert(group, membership);
         });
@@ -188,7 +191,7 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // The result is false for a replica that will rejoin after its export, so that a `Join` call for it is accepted.
+        // The exception is a replica that will rejoin after its export. A `Join` call for it must be accepted.
         let will_rejoin =
             (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
@@ -271,8 +274,9 @@ impl<P, R> Shard<P, R> {
         self.turn.leader_balance.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.pending_exports.lock().remove(&group);
+        // A replica that is deleted in order to rejoin is not reported as having left.
         if replica.raft.rejoins_as().is_none() {
-            replica.emit_removal(&mut self.turn, &membership);
+            replica.announce_leaving(&mut self.turn, &membership);
         }
         let was_quarantined = replica.raft.is_quarantined();
         let running_tasks = replica.snapshots.running_tasks();
@@ -294,7 +298,7 @@ impl<P, R> Shard<P, R> {
             running_tasks,
             has_deletion_failed: false,
         };
-        // The record is written as a description with the standing `Left`.
+        // The record takes the place of the replica's description. `Standing::Left` tells the next startup that it is only a record.
         let needs_record = removing.needs_record();
         let description = Description {
             standing: Standing::Left,
@@ -329,7 +333,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Handles the end of a snapshot task for a group that is being deleted. Returns false for any other group.
+    /// Handles the end of a snapshot task if the group's replica is being deleted. Returns whether that is the case.
     pub(super) fn on_snapshot_done_during_removal(
         &mut self,
         group: GroupId,
@@ -360,7 +364,8 @@ impl<P, R> Shard<P, R> {
             // Step 3 has failed.
             SnapshotDone::NotRemoved => {
                 removing.has_deletion_failed = true;
-                let leave_callers = removing.leave_callers.drain(..); // the replica is already removed from the log
+                // The `Leave` calls still succeed, because the replica is already gone from the log.
+                let leave_callers = removing.leave_callers.drain(..);
                 let responses = leave_callers.map(|reply| AdminResponse::Leave(reply, Ok(())));
                 self.turn.out.answers.extend(responses);
             }
@@ -375,7 +380,7 @@ impl<P, R> Shard<P, R> {
         let Some(removing) = self.removing.remove(&group) else {
             return;
         };
-        let reported_membership = removing.membership().clone();
+        let last_membership = removing.membership().clone();
         if removing.needs_record() {
             let (hard_state, membership) = removing.retained;
             self.left_groups
@@ -388,23 +393,23 @@ impl<P, R> Shard<P, R> {
             (Some(rejoin), Some(orphan_snapshots)) => {
                 orphan_snapshots.delayed_rejoin = Some(DelayedRejoin {
                     rejoin,
-                    membership: reported_membership,
+                    membership: last_membership,
                 });
             }
-            (Some(rejoin), None) => self.rejoin(group, rejoin, reported_membership),
+            (Some(rejoin), None) => self.rejoin(group, rejoin, last_membership),
             (None, _) => {} // no rejoin follows
         }
     }
 
     /// Responds to a peer that asks for the membership of a group that this node has left. If the recorded membership omits that
-    /// peer, the peer is told that it was removed too. This node may be the only one that the peer can reach.
+    /// peer, the peer is told that it is no longer a member either. This node may be the only one that the peer can reach.
     pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
         let Some((hard_state, membership)) = self.left_groups.get(&envelope.group) else {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
         // A record that lists this node among other members may come from a cancelled join. It then holds the members that the `Join`
-        // call named. The group never committed that list, so it does not prove that the peer was removed.
+        // call named. The group never committed that list, so it does not prove that the peer is no member.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -414,7 +419,7 @@ impl<P, R> Shard<P, R> {
             let notice = Rpc::RemovalNotice(Report {
                 membership: Arc::clone(membership),
                 applied: membership.index,
-                history: None,
+                history: None, // a history summarizes the sender's log, which is deleted
             });
             // The peer can tell from the term whether a quorum recovery has happened.
             self.turn

@@ -45,7 +45,7 @@ pub(super) struct Replica<P, R> {
     pub(super) proposals: SmallQueue<Proposal<P>>,
     /// Proposals that are delayed in favour of other groups ([`super::pacing`]).
     pub(super) held_proposals: Option<Box<HeldProposals>>,
-    /// The tick until which this replica's proposals are not delayed in that way.
+    /// The tick in which a pause in pacing ends. No proposal is delayed during the pause.
     pub(super) pacing_resumes_at: u64,
     /// A log write that is not durable yet, and for which the replica polls instead of being notified ([`super::durability`]).
     pub(super) polled_write: Option<PolledWrite>,
@@ -57,7 +57,8 @@ pub(super) struct Replica<P, R> {
     pub(super) reads_awaiting_apply: Vec<(Index, WaitingRead<R>)>,
     /// Reads that are not part of a read index request yet.
     pub(super) new_reads: Vec<WaitingRead<R>>,
-    /// The last committed index that was submitted to the apply stage, or is held back from it.
+    /// The last committed index that the core has handed out for the apply stage. During a membership change, the entries up to it
+    /// may still be held back from that stage.
     pub(super) submitted_index: Index,
     /// The state of a membership change, a repair of the state machine, or a move to another shard. `None` if none is in progress.
     pub(super) transitions: Option<Box<Transitions<P>>>,
@@ -93,7 +94,7 @@ impl<P, R> Replica<P, R> {
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
-        retention.on_file_used(snapshots.index());
+        retention.on_file_used(snapshots.index()); // registers the snapshot file that was found on the disk, if any
         Self {
             group,
             raft,
@@ -122,15 +123,15 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's main phase, which determines what it may do. Several phases can apply at once, and this is the first of them.
+    /// The replica's main phase, which determines what it may do. If the replica is in several phases at once, this is the first.
     pub(super) fn phase(&self) -> Phase {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// Returns all phases that currently apply. `Refilling`, the wait for a snapshot, is left out for a witness, which needs no state.
+    /// Returns all phases that the replica is in. `Refilling`, the wait for a snapshot, is left out for a witness, which needs no state.
     fn phases(&self) -> impl Iterator<Item = Phase> {
-        let applies = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
-        self.raft.phases().filter(applies)
+        let is_relevant = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
+        self.raft.phases().filter(is_relevant)
     }
 
     /// Whether each of the replica's phases allows it to serve clients.
@@ -145,11 +146,12 @@ impl<P, R> Replica<P, R> {
         self.is_witness.then(members)
     }
 
-    /// Whether the state machine needs a snapshot or is restoring one. It may then lack entries that the log considers applied, so no
-    /// read is served. Otherwise:
+    /// Whether the state machine needs a snapshot or is restoring one. It may then lack entries that the log considers applied.
+    ///
+    /// No read is served meanwhile, which prevents this sequence:
     /// 1. A node restarts without its state, and its snapshot is damaged.
-    /// 2. The leader confirms a read at an index that is compacted here.
-    /// 3. The read finds no data.
+    /// 2. The leader confirms a read at an index that is compacted here, and therefore counts as applied.
+    /// 3. The read runs at once, and finds no data.
     pub(super) fn awaits_state(&self) -> bool {
         !self.is_witness && self.raft.log().needs_or_restores_snapshot()
     }
@@ -243,13 +245,15 @@ impl<P, R> Replica<P, R> {
         // The description is the replica's metadata in the log, such as its membership. It is written only when it has changed.
         let has_description_changed = self.raft.take_metadata_changed();
         let meta = has_description_changed.then(|| self.encoded_description());
-        if let Some((number, mut write)) = effects.write.take() {
+        // The core numbers its writes, and is later told by that number that a write is durable.
+        if let Some((write_number, mut write)) = effects.write.take() {
             write.meta = meta;
             // `install` is a leader's snapshot that replaces the log.
             if let Some(snapshot) = effects.install.take() {
                 self.on_install(turn, snapshot, batch, &mut write);
             }
-            self.track_write(number, !write.blocks.is_empty(), batch);
+            let has_entries = !write.blocks.is_empty();
+            self.track_write(write_number, has_entries, batch);
             writes.merge(write);
         } else if meta.is_some() {
             writes.merge(GroupWrite {
@@ -259,13 +263,15 @@ impl<P, R> Replica<P, R> {
         }
         batch.messages.append(&mut effects.send_when_durable);
         self.dispatch_effects(turn, &mut effects);
+        // The buffers are reused for the next replica, so they must be empty.
         assert!(
             effects.is_empty(),
             "the next replica gets none of these effects"
         );
-        turn.spare_effects = Some(effects); // keeps the emptied buffers for reuse
+        turn.spare_effects = Some(effects);
         // A replica that cannot apply entries must still put committed configuration changes into effect.
         self.reconfigure_without_state(turn);
+        // The state of finished transitions is freed, which keeps the replica small.
         self.transitions
             .take_if(|transitions| transitions.is_finished());
         // A periodic sweep releases the entries, files and disk reservations that the replica no longer needs.
@@ -288,7 +294,8 @@ impl<P, R> Replica<P, R> {
     /// Fails all waiting proposals, reads and membership changes.
     pub(super) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
         self.held_proposals = None;
-        self.fail_proposals(turn, u64::MAX); // whatever the tick of their arrival
+        let latest_arrival_tick = u64::MAX; // selects all proposals
+        self.fail_proposals(turn, latest_arrival_tick);
         let out = &mut turn.out;
         let reads = self.take_waiting_reads();
         out.reads
@@ -301,7 +308,7 @@ impl<P, R> Replica<P, R> {
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
         // A change without a log index is wrapped as an `AppendedChange`, so that its caller also gets the response "unknown outcome".
-        // That response does not use the term.
+        // `Term::ZERO` is a placeholder, because that response does not use the term.
         let proposed = proposed
             .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();
@@ -337,6 +344,7 @@ impl<P, R> Replica<P, R> {
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
         // `detached_proposals` is set while the group moves to another shard. No entries are applied meanwhile.
         let is_moving = self.has_transition(|transitions| transitions.detached_proposals.is_some());
+        // The core does no I/O, so it gets stored entries and snapshots through `source`.
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),
@@ -344,8 +352,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // A replica whose log conflicts with a peer's, as after a second bootstrap, may be deleted only if its log has no client data.
-        // During such a conflict, this call searches the log, and tests each command with `has_no_client_data`.
+        // This call acts only while the replica's log conflicts with a peer's, as after a second bootstrap. The replica may then be
+        // deleted only if `has_no_client_data` is true for every command in its log.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -364,7 +372,7 @@ impl<P, R> Replica<P, R> {
             waits_for_budget,
         );
         turn.fetches.drop_results(self.group); // the core has had its chance to use the entries that were read from the disk
-        let cached_bytes = self.raft.release_entries();
+        let cached_bytes = self.raft.release_entries(); // drops the cached entries that are not needed, and returns the size of the rest
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, cached_bytes);
         effects
@@ -395,23 +403,22 @@ impl<P, R> Replica<P, R> {
         }
         // Pass on the newly learned peer addresses.
         turn.out.learned.append(&mut effects.learned);
-        // `left` is the membership that excludes this node, if the replica has been removed.
-        let removed_by = effects.left.take();
-        if removed_by.is_some()
+        // `left` is set if the group has removed this replica.
+        let membership_after_removal = effects.left.take();
+        if membership_after_removal.is_some()
             && turn.supervision.has_control_plane()
             && self.raft.is_excluded_by_recovery()
         {
             // After a loss of quorum, an operator has continued the group without this replica, which makes it an *outcast*. It stops,
-            // and stays until the node has exported its data.
+            // and stays until the control plane has exported its data. A node without a control plane treats it like any other removal.
             self.stop_as_outcast(turn);
-        } else if let Some(membership) = removed_by {
+        } else if let Some(membership) = membership_after_removal {
             self.delete_or_keep_for_export(turn, *membership);
         }
-        // The next three calls do nothing for a healthy member. They handle a wiped disk, a log that conflicts with a peer's, and
-        // data that needs an export.
-        self.advance_rejoin(turn);
-        self.handle_conflict_or_waiting_leave(turn);
-        self.maybe_export_unverified_replica(turn);
+        // The next three calls do nothing for a healthy member.
+        self.advance_rejoin(turn); // acts after the disk was wiped or rolled back
+        self.handle_conflict_or_waiting_leave(turn); // acts if the log conflicts with a peer's, or a `Leave` call waits for an export
+        self.maybe_export_unverified_replica(turn); // acts if the replica is too far behind to verify its log against the group's
         self.respond_to_join_callers(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
