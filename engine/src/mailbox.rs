@@ -22,10 +22,10 @@ pub struct Mailbox<T> {
 #[derive(Debug)]
 struct State<T> {
     items: Vec<T>,
-    /// The total size of the queued items in each [`Lane`]. Only [`Mailbox::push_bounded`] adds to it.
+    /// The total weight of each [`Lane`]. Only [`Mailbox::push_bounded`] adds to it, and taking the items resets it.
     weights: [Weight; 2],
     closed: bool,
-    /// Whether all queued items came from [`Mailbox::push_quietly`], so that the owner has not been woken for them.
+    /// Whether items are queued, and all came from [`Mailbox::push_quietly`]. The owner has then not been woken for them.
     is_quiet: bool,
     owner: Owner,
 }
@@ -35,7 +35,8 @@ struct State<T> {
 enum Owner {
     Awake,
     Asleep,
-    /// The owner sleeps while a borrower takes the items. `deadline_passed` is set if the owner's deadline has passed meanwhile.
+    /// The owner sleeps while a borrower takes the items. `deadline_passed` is set if the deadline of the owner's `take` call has passed
+    /// meanwhile.
     Borrowed {
         deadline_passed: bool,
     },
@@ -51,15 +52,15 @@ pub struct Weight {
 }
 
 impl Weight {
-    /// Adds an item's weight (`other`) to a lane's total (`self`), and returns the sum if it is within `limit`. If the lane has no
-    /// bytes, the byte limit is ignored, so that an oversized item is accepted eventually.
-    fn add_within_limit(self, other: Self, limit: Self) -> Option<Self> {
+    /// Adds an item's weight to a lane's total (`self`), and returns the sum if it is within `limit`. If the lane has no bytes, the byte
+    /// limit is ignored, so that an oversized item is accepted eventually.
+    fn add_within_limit(self, item: Self, limit: Self) -> Option<Self> {
         let sum = Self {
-            count: self.count + other.count,
-            bytes: self.bytes + other.bytes,
+            count: self.count + item.count,
+            bytes: self.bytes + item.bytes,
         };
-        let fits = sum.bytes <= limit.bytes || self.bytes == 0;
-        (sum.count <= limit.count && fits).then_some(sum)
+        let do_bytes_fit = sum.bytes <= limit.bytes || self.bytes == 0;
+        (sum.count <= limit.count && do_bytes_fit).then_some(sum)
     }
 }
 
@@ -111,7 +112,8 @@ impl<T> Mailbox<T> {
 
     /// Like [`Self::push_all`], from an iterator. If the mailbox is closed, returns false and consumes no item.
     pub(crate) fn extend(&self, items: impl Iterator<Item = T>) -> bool {
-        if items.size_hint().1 == Some(0) {
+        let (_, max_items) = items.size_hint();
+        if max_items == Some(0) {
             return true;
         }
         let mut state = self.state.lock();
@@ -134,6 +136,7 @@ impl<T> Mailbox<T> {
         if state.closed {
             return Err(items);
         }
+        // If items are queued already, `is_quiet` keeps its value: the owner takes the new items together with those.
         state.is_quiet |= state.items.is_empty();
         state.items.append(&mut items);
         Ok(())
@@ -226,12 +229,13 @@ impl<T> Mailbox<T> {
             state.owner = Owner::Asleep;
             yield_thread(&mut state);
         }
+        // The owner sleeps until another thread sets it to `Awake`, or until the deadline passes.
         let mut deadline_passed = false;
         loop {
             match (state.owner, deadline) {
                 (Owner::Awake, _) => break,
                 (Owner::Asleep, _) if deadline_passed => state.owner = Owner::Awake,
-                // The borrower wakes the owner when it returns the mailbox.
+                // The owner must not run during a borrow. It records the passed deadline, so that `give_back` wakes it.
                 (Owner::Borrowed { .. }, _) if deadline_passed => {
                     state.owner = Owner::Borrowed { deadline_passed };
                     self.wake.wait(&mut state);

@@ -15,7 +15,10 @@ const PREFETCH_DISTANCE: usize = 4;
 #[inline]
 pub fn value<T: ?Sized>(value: &T) {
     let start = std::ptr::from_ref(value).cast::<u8>();
-    for line in 0..(start.addr() % LINE_BYTES + size_of_val(value)).div_ceil(LINE_BYTES) {
+    let offset_in_line = start.addr() % LINE_BYTES;
+    let line_count = (offset_in_line + size_of_val(value)).div_ceil(LINE_BYTES);
+    for line in 0..line_count {
+        // The argument 0 selects the L1 cache.
         branches::prefetch_read_data::<_, 0>(start.wrapping_add(line * LINE_BYTES));
     }
 }

@@ -5,20 +5,7 @@
 //! The caller does that work, so a shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
 //! memory are read by another thread ([`Fetch`]). A test can therefore run a shard without any threads.
 //!
-//! The struct `Turn` is the context that all replicas share. Despite its name, it lives as long as the shard. Its field `out` collects
-//! the work that the current turn returns.
-//!
-//! Passing an input to one replica is a **step**. Most steps wait in the **run queue**, which runs each replica's steps together.
-//! A replica is **dirty** if it may have output (**effects**) that the shard must collect at the end of the turn.
-//!
-//! The log writes of one turn form a **batch**, whose sequence number is its **ticket**. Messages that depend on a batch wait until
-//! the log reports its ticket as durable. Each core also numbers its own writes, and is told the **write number** of a durable one.
 //! Committed entries go to the [apply stage](crate::apply), which runs the application's state machine.
-//!
-//! If the log fails, or the state machine fails as a whole, the shard is **fenced**: it stops permanently, and fails all requests.
-//! `turn.fatal_error` then holds the cause. If the state machine fails for only one group, only that group is **halted**.
-//!
-//! The type parameters `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 
 mod apply_budget;
 mod bootstrap;
@@ -109,13 +96,15 @@ pub struct Loaded {
     pub is_renewed: bool,
 }
 
-/// The work that waits until a batch is durable.
+/// The work that waits until a *batch*, the log writes of one turn, is durable.
 #[derive(Default)]
 struct BatchInFlight {
+    /// The batch's sequence number, by which the log reports it as durable.
     ticket: u64,
     /// The tick in which the batch was submitted to the log.
     queued_at: u64,
-    /// The cores to notify when the batch is durable, as `(group, write number)`. The data to write is not kept here.
+    /// The cores to notify when the batch is durable, as `(group, write number)`. Each core numbers its own writes, independently of
+    /// tickets. The data to write is not kept here.
     writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     messages: Vec<Envelope>,
@@ -130,12 +119,15 @@ struct BatchInFlight {
 }
 
 /// The replicas of some of a node's groups, and the event loop that drives them.
+///
+/// `P` and `R` are the handles of waiting proposals and reads. They are one-shot senders in production.
 pub struct Shard<P, R> {
     id: u32,
     groups: Replicas<P, R>,
-    /// The inputs that the replicas have not handled yet.
+    /// The *run queue*. Passing an input to one replica is a *step*. Most steps wait here, so that each replica's steps run together.
     queue: RunQueue<P, R>,
-    /// The context that all replicas share.
+    /// The context that all replicas share. Despite its name, it lives as long as the shard. Its field `out` collects the work that the
+    /// current turn returns.
     turn: Turn<P, R>,
     /// The ticket of the last batch that was submitted to the log.
     ticket: u64,
@@ -246,7 +238,7 @@ impl<P, R> Shard<P, R> {
         let turn = &mut self.turn;
         let (group, node) = (stored.group, turn.config.node);
         let campaigns_first = description.membership.first_candidate(group.0) == Some(node);
-        // Two replicas of a group in one process must not draw the same request numbers.
+        // The seed includes the node's id, because two replicas of a group in one process must not draw the same request numbers.
         let seed = turn.next_request_number() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
         let limits = Arc::clone(&turn.limits);
         let identity = Identity {
@@ -309,8 +301,10 @@ impl<P, R> Shard<P, R> {
         self.turn.out.wants_turn |= self.can_resume_applying();
         self.evict_entries();
         self.advance_move();
-        self.run_steps(); // a cancelled move puts its group's waiting inputs into the run queue
-        self.turn.out.wants_turn |= !self.turn.dirty.is_empty(); // collecting effects has caused another step
+        // `advance_move` may have cancelled a move, which puts the group's waiting inputs into the run queue.
+        self.run_steps();
+        // A replica is *dirty* if it may have output (*effects*) to collect. This turn's collection is over, so it needs another turn.
+        self.turn.out.wants_turn |= !self.turn.dirty.is_empty();
         self.turn.out.fetches = self.turn.fetches.take_startable();
         self.turn.out.visits = self.groups.take_lookup_count();
         std::mem::take(&mut self.turn.out)
@@ -389,7 +383,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::SnapshotSending(transfer, status) => {
                 self.on_snapshot_sending(transfer, status);
             }
-            // A fenced shard ignores the inputs below. It stays silent, so that its peers elect new leaders.
+            // After a fatal error (`on_fence`), the shard ignores the inputs below. It stays silent, so that its peers elect new leaders.
             _ if self.turn.fatal_error.is_some() => {}
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
@@ -436,7 +430,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Passes an input to the group's core, if this shard has the group.
+    /// Passes an input to the group's core at once, without the run queue. Does nothing if this shard lacks the group.
     fn step(&mut self, group: GroupId, input: Input) {
         self.with_replica(group, |replica, turn| replica.step(turn, input));
     }
@@ -444,8 +438,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // To balance the leaders, this node offers some of its leaderships to other nodes. It does not offer those that `node` has
-        // transferred to it without a request. They may be offered from now on, because `node` may be restarting.
+        // To balance the leaders, this node offers some of its leaderships to other nodes. Leaderships that `node` has transferred here
+        // unasked are excluded from those offers. The exclusion ends now, because `node` may be restarting.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
@@ -455,7 +449,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Handles the groups that the apply stage has halted, because the state machine has failed for them.
+    /// Handles the groups that the apply stage has *halted* (stopped), because the state machine has failed for only those groups.
     fn on_halted(&mut self, halted: Vec<Halted>) {
         for (group, index, error) in halted {
             match self.groups.get_mut(&group) {
@@ -480,6 +474,7 @@ impl<P, R> Shard<P, R> {
             for (group, number) in batch.writes.drain(..) {
                 self.queue.push(group, Step::Durable(number));
             }
+            // Descriptions and installs are handled below without the run queue, and must not overtake the queued steps.
             if !batch.descriptions.is_empty() || !batch.installs.is_empty() {
                 self.run_steps();
             }
@@ -498,7 +493,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Stops the shard permanently, because no write can become durable any more. All waiting requests fail.
+    /// *Fences* the shard: stops it permanently, because the log or the whole state machine has failed. All waiting and later requests
+    /// fail. `turn.fatal_error` keeps the cause.
     fn on_fence(&mut self, error: LogError) {
         let Self { groups, turn, .. } = self;
         for (_, replica) in groups.iter_mut() {
@@ -506,13 +502,13 @@ impl<P, R> Shard<P, R> {
         }
         self.fail_removals(&error);
         let out = &mut self.turn.out;
-        let in_flight = self.in_flight.drain(..).flat_map(|batch| batch.replies);
-        let creation_writes = self
+        let in_flight_replies = self.in_flight.drain(..).flat_map(|batch| batch.replies);
+        let creation_replies = self
             .creation_writes
             .drain(..)
             .filter_map(|(_, reply)| reply);
-        for reply in in_flight
-            .chain(creation_writes)
+        for reply in in_flight_replies
+            .chain(creation_replies)
             .chain(self.repeated_bootstraps.drain(..))
         {
             let fenced = Err(BootstrapError::Fenced(error.clone()));
@@ -527,21 +523,21 @@ impl<P, R> Shard<P, R> {
     fn collect_effects(&mut self) {
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
-        let mut writes = Vec::new();
-        self.take_removal_writes(&mut batch, &mut writes);
+        let mut meta_writes = Vec::new();
+        self.take_removal_writes(&mut batch, &mut meta_writes);
         for (write, reply) in self.creation_writes.drain(..) {
             batch.replies.extend(reply);
-            writes.push(write);
+            meta_writes.push(write);
         }
         let descriptions = std::mem::take(&mut self.turn.descriptions);
         for (group, meta) in descriptions {
             batch.descriptions.push(group);
-            writes.push(GroupWrite {
+            meta_writes.push(GroupWrite {
                 meta: Some(meta),
                 ..GroupWrite::new(group)
             });
         }
-        let mut writes = MergedWrites::new(writes);
+        let mut writes = MergedWrites::new(meta_writes);
         for group in std::mem::take(&mut self.turn.dirty) {
             // A visit has no input. It only collects the replica's effects.
             self.queue.push(group, Step::Visit);
@@ -551,7 +547,7 @@ impl<P, R> Shard<P, R> {
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
                 // A replica normally checks at its next input whether its write is durable. If work waits for that write, the replica
-                // subscribes to the write's batch instead, and is notified at once.
+                // subscribes instead: it adds itself to the batch's `writes`, and is notified as soon as the batch is durable.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
@@ -561,11 +557,11 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Submits the turn's writes. If there are none, the work in `batch` waits for the newest batch in flight instead. If no batch
-    /// is in flight either, that work is released at once.
+    /// is in flight either, its messages and replies are released at once, and the rest in the next turn.
     fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
-            // The node delays a busy group's proposals only while several groups compete for the log (module `pacing`).
+            // The module `pacing` tracks which groups write. It delays a busy group's proposals only while several groups compete.
             self.turn.supervision.log_writers.on_batch(&writes);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
@@ -615,7 +611,8 @@ impl MergedWrites {
         }
     }
 
-    /// Adds the write of a group's core. It is combined with the group's metadata write, if there is one.
+    /// Adds the write of a group's core. It replaces the group's metadata write, if there is one, and inherits that write's `meta`
+    /// unless it has its own.
     fn merge(&mut self, write: GroupWrite) {
         if write.is_empty() {
             return;

@@ -110,8 +110,8 @@ pub trait SnapshotStore: Send + Sync + 'static {
 
     /// Deletes all of a group's snapshots except the one at `keep`, and returns the deleted indexes.
     ///
-    /// If `keep` is `None`, all snapshots are deleted, and the deletion is durable. It then also covers the snapshots that are still
-    /// being written or received: the store will never list them.
+    /// If `keep` is `None`, all snapshots are deleted, and the deletion is durable. Snapshots that are still being written or received
+    /// are then discarded too: the store will never list them.
     ///
     /// # Errors
     /// Returns the disk's I/O error.
@@ -217,10 +217,10 @@ pub struct Travelling {
 pub enum SnapshotTask {
     /// Writes the view to a file, and deletes older snapshots.
     Save(GroupId, Snapshot, Box<dyn SnapshotView>),
-    /// Flushes a state machine that keeps its state on disk, and writes no snapshot file.
+    /// The counterpart of `Save` for a state machine that keeps its state on disk: flushes that state, and writes no snapshot file.
     ///
-    /// The fields are `(group, index, keep_snapshots_from)`. The state must become durable up to `index`; zero skips the flush. The
-    /// snapshots before `keep_snapshots_from` are deleted afterwards.
+    /// The fields are `(group, index, keep_snapshots_from)`. The state must become durable up to `index`. The snapshots before
+    /// `keep_snapshots_from` are deleted afterwards. An `index` of zero skips the flush, so that the task only deletes snapshots.
     Keep(GroupId, Index, Index),
     /// Restores the state machine from this snapshot.
     Restore(GroupId, Snapshot),
@@ -240,7 +240,7 @@ pub enum SnapshotTask {
 
 /// The outcome of a [`SnapshotTask`].
 ///
-/// | Task | Success | The group's state is at fault | The snapshot's file is at fault | Other |
+/// | Task | Success | The group's state is at fault | The snapshot's file is at fault | Another failure, such as an I/O error |
 /// |---|---|---|---|---|
 /// | `Save` | `Saved` | `Unsound` | | `NotSaved` |
 /// | `Keep` (a flush) | `Kept` | | | `NotSaved` |
@@ -332,6 +332,7 @@ impl SnapshotTask {
                     }
                 }
                 // The log is compacted next. The state is flushed first, so that a restart does not need to restore the file.
+                // A flush that is not possible now (`false`) does no harm, because the file is durable.
                 machine.flush_group(group)?;
                 let removed = remove_older(store, group, snapshot.index);
                 Ok(SnapshotDone::Saved { snapshot, removed })
@@ -398,8 +399,9 @@ pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
 /// The maximum number of retries of a restore that finds the disk full. The state machine waits for free space in each attempt.
 const MAX_FULL_DISK_RETRIES: u32 = 10;
 
-/// Restores a group's state from a snapshot. Returns false if the snapshot's file is unusable. The snapshot at index zero has no
-/// file, and stands for the empty state.
+/// Restores a group's state from a snapshot. Returns true on success, and false if the snapshot's file is unusable.
+///
+/// The snapshot at index zero has no file, and stands for the empty state. Restoring it deletes the group's state.
 ///
 /// # Errors
 /// Fails if the state machine has failed, as a whole or for this group.
@@ -414,17 +416,17 @@ pub fn restore<M: StateMachine>(
         machine.remove(group)?;
         return Ok(true);
     }
-    let mut restored = load_and_restore(machine, store, group, snapshot);
+    let mut outcome = load_and_restore(machine, store, group, snapshot);
     for _ in 0..MAX_FULL_DISK_RETRIES {
         // A full disk is no fault of the snapshot's file, and space may have been freed meanwhile.
         let is_disk_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
-        if !matches!(&restored, Err(RestoreError::Snapshot(error)) if is_disk_full(error)) {
+        if !matches!(&outcome, Err(RestoreError::Snapshot(error)) if is_disk_full(error)) {
             break;
         }
         tracing::warn!(%group, %index, "the disk was full during the restore of a snapshot; retrying");
-        restored = load_and_restore(machine, store, group, snapshot);
+        outcome = load_and_restore(machine, store, group, snapshot);
     }
-    match restored {
+    match outcome {
         Ok(()) => Ok(true),
         Err(RestoreError::Group(error)) => Err(StateError::Group(error)),
         Err(RestoreError::Machine(error)) => Err(StateError::Machine(error)),

@@ -1,34 +1,7 @@
 //! Tracks the free space of a disk volume, so that less important writes are refused before the disk is full.
 //!
-//! All writers consult one [`Account`]: the log, the *store* (the state machine's files), and the writers of snapshots, imports and
-//! exports. A *put* is a client's write.
-//!
-//! Each kind of work has a [`Priority`]. Each priority has a *floor*: the free bytes that it must leave for higher priorities. The
-//! free bytes above its floor are the priority's *room*. The floor of ordinary log entries is the *reserve*, and the other floors are
-//! proportional to it. From the lowest priority up:
-//!
-//! | Priority | Work |
-//! |---|---|
-//! | `Spare`, `Optional` | Files and entries that the node can do without |
-//! | `Puts` | New puts |
-//! | `SharedEntries`, `Entries` | Log entries. Those of a group that can commit without this node are refused first. |
-//! | `Freeing` | Entries that may free space, in a group that cannot commit without this node |
-//! | `Control` | Entries of the group that holds the cluster's metadata |
-//! | `Accepted` | Writes for entries that were already accepted |
-//!
-//! A writer sets its bytes aside with a [`Claim`], so that two writers do not count on the same free space.
-//!
-//! The claim for a snapshot file is called a *loan*, because the account can demand the file's deletion (`loans.rs`). Lent bytes
-//! therefore still count as free for puts and log entries, and a temporary file does not block those writes.
-//!
-//! The account uses four figures for the free space, depending on the priority:
-//!
-//! | Figure | Value |
-//! |---|---|
-//! | `volume.free_bytes` | The measured free space |
-//! | `projected_free_bytes` | The measured free space, less the applied entries that the store has yet to write |
-//! | `unclaimed_bytes` | The projected free space, less the bytes that are claimed but not written yet |
-//! | `free_bytes_with_loans` | The projected free space, plus the written bytes of loans |
+//! The log, the state machine, and the writers of snapshots, imports and exports all ask one [`Account`] whether a write fits. Each
+//! write has a [`Priority`], and must leave that priority's *floor*: the free bytes that are kept for more important writes.
 //!
 //! The account has no clock, and does I/O only through the function that it is given for measuring the volume.
 //! `docs/operations/resources.md` explains the sizes of the floors.
@@ -64,6 +37,7 @@ use crate::types::GroupId;
 )]
 pub struct NoRoom {
     pub needed_bytes: u64,
+    /// The most that the writer could have claimed.
     pub available_bytes: u64,
 }
 
@@ -74,14 +48,21 @@ impl From<NoRoom> for io::Error {
 }
 
 /// The free space of one volume, and the claims on it.
+///
+/// A writer sets its bytes aside with a [`Claim`], so that two writers do not count on the same free space.
+///
+/// The account only *lends* space to the writer of a snapshot file: it can demand the file's deletion when space is short (`loans.rs`).
+/// Such a claim is called a *loan*. Lent bytes still count as free for log entries and for *puts* (clients' writes), so that a temporary
+/// file does not block them.
 pub struct Account {
     /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
-    /// The reserve before it is scaled down for a small volume.
+    /// The *reserve* is the floor of ordinary log entries, and all other floors are proportional to it. This is its size on a large volume.
     unscaled_reserve_bytes: u64,
     /// The last measurement and the claims. It is never locked during I/O.
     ledger: Mutex<Ledger>,
-    /// The reserve as of the last measurement. It is atomic, like `free_bytes_with_loans`, so that client requests need no lock.
+    /// The reserve in force, which is scaled down on a small volume. It is atomic, like `free_bytes_with_loans`, so that client requests
+    /// need no lock.
     reserve_bytes: AtomicU64,
     /// The free bytes available to puts and log entries, as of the last measurement. Loans count as free.
     free_bytes_with_loans: AtomicU64,
@@ -128,7 +109,7 @@ impl Account {
         // The reserve never shrinks. A volume in a shared pool reports a smaller size as its neighbours fill that pool.
         let reserve = ledger.volume.scale(self.unscaled_reserve_bytes);
         let reserve = reserve.max(self.reserve_bytes.load(Ordering::Relaxed));
-        // The lent bytes are the larger of the totals before and after the probe. Otherwise:
+        // The lent bytes are the larger of the totals before and after the probe. The later total alone could miss a file:
         // 1. The probe counts a loan's file as used space.
         // 2. The file is deleted, which removes its loan from the total.
         // 3. The file's bytes count neither as free nor as lent.
@@ -146,8 +127,8 @@ impl Account {
         self.ledger.lock().volume
     }
 
-    /// Sets the size of the entries that are applied, but that the store has not written to its files yet. These bytes count as used.
-    /// For puts and log entries, that takes effect at the next measurement.
+    /// Sets the size of the entries that the state machine has applied, but not yet written to its files. These *unstored* bytes count
+    /// as used. For puts and log entries, that takes effect at the next measurement.
     pub fn set_unstored(&self, bytes: u64) {
         self.ledger.lock().unstored_bytes = bytes;
     }
@@ -184,20 +165,26 @@ impl Account {
             .saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that count as free for a write of this priority that has no claim. The module's second table defines the figures.
+    /// Returns the bytes that count as free for a write of this priority that has no claim.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
+            // Writes for entries that the log has already accepted, and entries of the cluster's metadata group: all measured free space.
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
+            // Entries that may free space: the *projected* free space, which is the measured one less the unstored bytes.
             Priority::Freeing => self.ledger.lock().projected_free_bytes(),
+            // Other log entries, and puts: the projected free space, plus the written bytes of loans.
             Priority::Entries | Priority::SharedEntries | Priority::Puts => {
                 self.free_bytes_with_loans.load(Ordering::Relaxed)
             }
+            // `Optional` data has a use, such as catching up a lagging peer. `Spare` files are empty or unused, and are refused first.
+            // Both get the projected free space, less the bytes that are claimed but not written yet.
             Priority::Optional | Priority::Spare => self.ledger.lock().unclaimed_bytes(),
         }
     }
 
     /// Measures the volume, and claims `bytes` in addition to the existing claims.
     pub fn claim(self: &Arc<Self>, priority: Priority, bytes: u64) -> Result<Claim, NoRoom> {
+        // The claim starts empty, and `extend` checks the free space.
         let claim = self.claim_unchecked(0);
         claim.extend(priority, bytes)?;
         Ok(claim)
@@ -226,7 +213,7 @@ impl Account {
         free_bytes.saturating_sub(self.floor(priority))
     }
 
-    /// Returns the bytes that the store may write while it compacts its files, before it deletes the old ones.
+    /// Returns the bytes that the state machine may write while it compacts its files, before it deletes the old ones.
     ///
     /// The limit is half of the space above the floor of puts. A nearly full volume must still compact, so the limit has a minimum: a
     /// third of the free space, but no more than the floor of [`Priority::Freeing`].
@@ -243,8 +230,8 @@ impl Account {
     /// `refusals` is a counter that the caller keeps between calls. Each call sets it to the account's count of refused claims.
     pub fn should_free_space(&self, refusals: &mut u64) -> bool {
         let current_refusals = self.ledger.lock().refusals;
-        std::mem::replace(refusals, current_refusals) != current_refusals
-            || !self.admits(Priority::Spare)
+        let previous_refusals = std::mem::replace(refusals, current_refusals);
+        previous_refusals != current_refusals || !self.admits(Priority::Spare)
     }
 }
 

@@ -67,8 +67,8 @@ impl<M: StateMachine> Start<'_, M> {
         let stored_groups = self.log.take_stored_groups();
         let stored_ids: BTreeSet<GroupId> =
             stored_groups.iter().map(|stored| stored.group).collect();
-        let snapshots = self.snapshots.newest().into_iter();
-        for (group, _) in snapshots.filter(|(group, _)| !stored_ids.contains(group)) {
+        let newest_by_group = self.snapshots.newest().into_iter();
+        for (group, _) in newest_by_group.filter(|(group, _)| !stored_ids.contains(group)) {
             delete_snapshots(self.snapshots, group);
         }
         for stored in stored_groups {
@@ -110,10 +110,10 @@ impl<M: StateMachine> Start<'_, M> {
 /// | A snapshot does not match the log | A crash after step 1 | The snapshot is deleted. |
 /// | The state ends before the log begins | A crash after step 2, or before a flush | The state is restored from a snapshot. |
 /// | The state is corrupt | Damage | The state is restored from a snapshot, or else emptied if the log has all entries. |
-/// | The snapshot to restore is corrupt | Damage | An older one is tried. Without one, the replica waits for the leader's. |
+/// | The snapshot to restore is corrupt | Damage | An older one is tried. If none is left, the replica waits for the leader's snapshot. |
 ///
-/// The state may also include a snapshot whose membership is newer than the one in the log's description. That membership is adopted,
-/// because the configuration changes that the snapshot covers are not applied again.
+/// A snapshot at or below the applied index may have a newer membership than the log's description. That membership is adopted,
+/// because the configuration changes up to the applied index are not applied again.
 ///
 /// # Errors
 /// Fails if the state is ahead of the log, or if the state machine as a whole has failed.
@@ -151,16 +151,16 @@ pub fn load<M: StateMachine>(
     let stored_applied =
         tolerate_group_error(group, "its state is replaced", machine.applied(group))?;
     let is_damaged = stored_applied.is_none();
-    let mut applied = stored_applied.unwrap_or_default();
-    let last = stored
+    let mut applied = stored_applied.unwrap_or(Index::ZERO);
+    let last_log_index = stored
         .terms
         .last()
         .map_or(compacted_index, |&(_first, last, _term)| last);
-    if applied > last {
+    if applied > last_log_index {
         return Err(StartError::StateAhead {
             group,
             applied,
-            last,
+            last: last_log_index,
         });
     }
     let mut usable = usable(stored, store);
@@ -168,9 +168,10 @@ pub fn load<M: StateMachine>(
     // The state is ready if it is intact, and the log continues from it. Otherwise the snapshots are tried, newest first.
     let mut is_state_ready = !is_damaged && compacted_index <= applied;
     while !is_state_ready && let Some(newest) = usable.last() {
-        let restored = restore(machine, store, group, newest);
+        let outcome = restore(machine, store, group, newest);
+        // `Some(false)` means that the file is unusable, and `None` that the state machine has failed for this group.
         let is_restored =
-            tolerate_group_error(group, "it cannot be replaced", restored)? == Some(true);
+            tolerate_group_error(group, "it cannot be replaced", outcome)? == Some(true);
         if is_restored {
             is_state_ready = true;
             applied = newest.index;
@@ -183,7 +184,8 @@ pub fn load<M: StateMachine>(
         // The log has all entries, so the state can be rebuilt from an empty one.
         tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?;
     }
-    // `covered` is the newest snapshot that the state includes. `newer` is that snapshot, if its membership is newer than the log's.
+    // `covered` is the newest snapshot at or below the applied index. `newer` is the same snapshot, but only if its membership is newer
+    // than the description's.
     let covered = usable.iter().rev().find(|s| s.index <= applied);
     let described_index = description.membership.index;
     let newer = covered.filter(|snapshot| snapshot.membership.index > described_index);
@@ -205,12 +207,13 @@ pub fn load<M: StateMachine>(
 /// Finishes deleting the state and snapshots of a group that this node has left, in case a crash interrupted the deletion.
 ///
 /// # Errors
-/// The state machine failed.
+/// Fails if the state machine as a whole has failed.
 pub(crate) fn finish_deletion<M: StateMachine>(
     group: GroupId,
     machine: &M,
     store: &dyn SnapshotStore,
 ) -> Result<(), StartError> {
+    // An applied index of zero shows that the state is gone already. Any other state is deleted, including an unreadable one (`None`).
     let stored_applied = tolerate_group_error(group, "it is deleted", machine.applied(group))?;
     if stored_applied != Some(Index::ZERO) {
         tolerate_group_error(
@@ -247,6 +250,7 @@ fn tolerate_group_error<T, E: std::error::Error>(
 fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
     let group = stored.group;
     let (compacted_index, compacted_term) = stored.compacted;
+    // The log knows the term of each stored entry, and of the last compacted one.
     let term = |index: Index| -> Option<Term> {
         let run = stored
             .terms

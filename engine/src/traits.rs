@@ -1,13 +1,6 @@
 //! The engine's interfaces to the log and the network: [`Log`], [`Transport`], and the observers through which they call back.
 //!
-//! Terms in this module:
-//!
-//! - A *shard* is an event loop that runs many groups.
-//! - The log's *writer* is the thread that writes and syncs the batches of all shards.
-//! - A *block* is an encoded run of log entries of one term.
-//! - A group's *description* is the metadata that the engine stores with the group's log, such as the membership.
-//! - A *quiesced* group is idle, and has paused its heartbeats and election timers. Its leader starts the pause with a *request to
-//!   quiesce*, which is [`Message::Rest`].
+//! The engine calls them from its *shards*, which are event loops that each run many groups.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +22,8 @@ pub struct GroupWrite {
     pub group: GroupId,
     /// Delete all stored data of the group before the other fields take effect.
     pub remove: bool,
-    /// Replace the group's description, which is opaque to the log. This creates the group if it is new.
+    /// Replace the group's *description*: the engine's metadata, such as the membership, which is opaque to the log. This creates the
+    /// group if it is new.
     pub meta: Option<Bytes>,
     /// Drop all entries, and continue the log after this index and term: the last entry of an installed snapshot (Raft §7).
     pub restart_after: Option<(Index, Term)>,
@@ -37,7 +31,8 @@ pub struct GroupWrite {
     pub compact_to: Option<Index>,
     /// Drop all entries from this index on. `blocks` starts at or before this index.
     pub truncate_from: Option<Index>,
-    /// The entries to append. The first block starts directly after the last stored entry.
+    /// The entries to append. A *block* is an encoded run of entries of one term. The first block starts directly after the entry at
+    /// which the log ends once the fields above have taken effect.
     pub blocks: Vec<Block>,
     /// The new hard state.
     pub hard_state: Option<HardState>,
@@ -80,7 +75,7 @@ pub struct WriteBatch {
 pub struct StoredGroup {
     /// The group.
     pub group: GroupId,
-    /// Its description, as last written.
+    /// Its description (`GroupWrite::meta`), as last written.
     pub meta: Bytes,
     /// Its hard state, as last written.
     pub hard_state: HardState,
@@ -129,7 +124,7 @@ pub enum Room {
     Full,
 }
 
-/// The durable log of all groups of a node.
+/// The durable log of all groups of a node. Its *writer* is the thread that writes and syncs the batches of all shards.
 pub trait Log: Send + Sync + 'static {
     /// Queues a batch for the writer, without waiting for the disk. The batches of one shard become durable in order, and
     /// [`LogObserver::on_durable`] reports that.
@@ -165,14 +160,15 @@ pub trait Log: Send + Sync + 'static {
         self.room() != Room::Full
     }
 
-    /// Whether the disk, although it is full, still has reserved space for a few small entries.
+    /// Whether a few small entries still fit into the reserved space of a full disk. The engine asks this only for the groups that hold
+    /// the cluster's metadata.
     #[doc(hidden)]
     fn has_reserve(&self) -> bool {
         false
     }
 
-    /// Whether the log accepts this group's entries although the disk is full. It does so if the group has no quorum without this
-    /// replica, and so could not commit the entries that free space.
+    /// Whether this group's entries may use the reserved space of a full disk. They may if the group has no quorum without this replica,
+    /// because it could otherwise not commit the entries that free space.
     #[doc(hidden)]
     fn has_reserve_for(&self, _group: GroupId) -> bool {
         false
@@ -201,8 +197,8 @@ pub trait LogObserver: Send + Sync + 'static {
     /// indexes.
     fn on_reclaimed(&self, group: GroupId, index: Index);
 
-    /// The log cannot read some of the group's entries that are not compacted yet. `index` is the last of them. Until they are
-    /// compacted, the log cannot free the space of later entries of any group. The call is repeated until then.
+    /// Some of the group's entries are unreadable, and `index` is the last of them. They keep the log from freeing the space of later
+    /// entries of any group. The call is repeated until the unreadable entries are compacted.
     fn on_unreadable(&self, group: GroupId, index: Index);
 }
 
@@ -237,6 +233,9 @@ impl std::fmt::Display for PeerAddress {
 }
 
 /// Identifies an append, or a request to quiesce, that this node's transport has dropped.
+///
+/// A *quiesced* group is idle, and has paused its heartbeats and election timers. Its leader starts the pause with a *request to
+/// quiesce*, which is [`Message::Rest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Unsent {
     /// The group.
@@ -278,9 +277,9 @@ pub trait Transport: Send + Sync + 'static {
     /// - No message is delivered twice.
     /// - A full queue, an unknown peer or a broken connection drops messages, which Raft tolerates.
     ///
-    /// [`Message::AmIMember`] has a second use: it wakes a quiesced replica. The engine does not repeat such a wake-up, so a transport
-    /// should drop this message only when the connection breaks. If it is lost, the replica wakes only at its next request, or at the
-    /// end of its quiescence period.
+    /// A transport should drop [`Message::AmIMember`] only when the connection breaks. Besides asking about membership, that message
+    /// wakes a quiesced replica, and the engine does not repeat such a wake-up. If it is lost, the replica wakes only at its next
+    /// request, or at the end of its quiescence period.
     fn send(&self, envelopes: Vec<Envelope>) -> Vec<Unsent>;
 
     /// Like [`Self::send`], for a light load. The messages that `may_defer` accepts may wait a few milliseconds, and those of
@@ -294,10 +293,11 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether no other process with this node's id runs at `address`. A node that has lost its data asks to replace the member that
-    /// has its id. The engine first calls this method with that member's address, because the member might still be running.
+    /// Whether this node may *displace* (replace) the group member that has its id, as it must after a loss of its data. `address` is that
+    /// member's address. The result is true only if no other process with this node's id still runs there.
     ///
-    /// `is_join_requested` says that an operator has told the node to join. An address that does not respond then counts as vacant.
+    /// `is_join_requested` says that an operator has told the node to join. An address that does not respond then counts as vacant, even
+    /// if such a process was seen earlier.
     ///
     /// The call never blocks. False can also mean that the check is not finished, so the caller asks again later.
     #[doc(hidden)]
