@@ -74,7 +74,7 @@ impl<P, R> Replica<P, R> {
 
     /// Takes all waiting reads.
     pub(super) fn take_waiting_reads(&mut self) -> impl Iterator<Item = R> + use<P, R> {
-        self.retry_reads();
+        self.retry_reads(); // only moves the reads of the open requests to `new_reads`, which is taken below
         let reads_awaiting_apply = std::mem::take(&mut self.reads_awaiting_apply).into_iter();
         let reads_awaiting_apply = reads_awaiting_apply.map(|(_, read)| read);
         let reads = std::mem::take(&mut self.new_reads)
@@ -83,13 +83,14 @@ impl<P, R> Replica<P, R> {
         reads.map(|read| read.waiter)
     }
 
-    /// Takes the waiting reads that arrived no later than `tick`.
-    fn take_reads_arrived_by(&mut self, tick: u64) -> Vec<R> {
-        let is_old = |read: &mut WaitingRead<R>| read.requested_at <= tick;
+    /// Takes the waiting reads that arrived no later than `cutoff_tick`.
+    fn take_reads_arrived_by(&mut self, cutoff_tick: u64) -> Vec<R> {
+        let is_old = |read: &mut WaitingRead<R>| read.requested_at <= cutoff_tick;
         let read_requests = self.read_requests.iter_mut();
         let mut old: Vec<WaitingRead<R>> = read_requests
             .flat_map(|read_request| read_request.reads.extract_if(.., is_old))
             .collect();
+        // The oldest requests may have no reads left now, and are dropped.
         while self
             .read_requests
             .front()
@@ -105,11 +106,11 @@ impl<P, R> Replica<P, R> {
         old.into_iter().map(|read| read.waiter).collect()
     }
 
-    /// Fails the proposals that arrived no later than `tick`, with an unknown outcome. They may still commit.
-    pub(super) fn fail_proposals(&mut self, turn: &mut Turn<P, R>, tick: u64) {
+    /// Fails the proposals that arrived no later than `cutoff_tick`, with an unknown outcome. They may still commit.
+    pub(super) fn fail_proposals(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         let count = self
             .proposals
-            .partition_point(|proposal| proposal.requested_at <= tick);
+            .partition_point(|proposal| proposal.requested_at <= cutoff_tick);
         let old = std::iter::from_fn(|| self.proposals.pop_front()).take(count);
         turn.out
             .refused
@@ -121,6 +122,7 @@ impl<P, R> Replica<P, R> {
         let proposal = if self.proposals.front()?.request == request {
             self.proposals.pop_front() // outcomes come in order, unless one is lost
         } else {
+            // The queue is sorted by request number. The proposal may be missing from it, for example after its timeout.
             let position = self
                 .proposals
                 .partition_point(|proposal| proposal.request < request);
@@ -143,7 +145,8 @@ impl<P, R> Replica<P, R> {
             let unknown = Err(ChangeMembershipError::Unknown);
             turn.respond(AdminResponse::Membership(entry.remove().reply, unknown));
         }
-        let appended = self.take_changes(Index(u64::MAX), |appended| {
+        let no_index_limit = Index(u64::MAX);
+        let appended = self.take_changes(no_index_limit, |appended| {
             appended.requested_at <= cutoff_tick
         });
         let unknown = appended.into_iter().map(AppendedChange::into_response);
@@ -166,7 +169,7 @@ impl<P, R> Replica<P, R> {
     /// responses are lost. They fail with an unknown outcome.
     pub(super) fn fail_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
         if self.raft.leader() == Some(node) {
-            self.fail_proposals(turn, u64::MAX);
+            self.fail_proposals(turn, u64::MAX); // all of them, whenever they arrived
         }
     }
 
@@ -200,8 +203,9 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the state machine has failed for this group, or has lost the group's data and no other member can send it.
     fn lacks_usable_state(&self) -> bool {
-        let needs_snapshot = self.raft.log().needs_snapshot() && !self.raft.is_joining();
-        self.failure().is_some() || (needs_snapshot && !self.has_other_data_voter())
+        // A joining replica also needs a snapshot, but only because it still waits for its first state.
+        let needs_repair = self.raft.log().needs_snapshot() && !self.raft.is_joining();
+        self.failure().is_some() || (needs_repair && !self.has_other_data_voter())
     }
 
     /// Refuses forwarded proposals if this leader's disk is full, or if its shard has too many uncommitted bytes. Local proposals
@@ -218,7 +222,7 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
-        // `Room` says whether the log has space for new entries. A log that is only slow (`Busy`) causes no refusal here.
+        // `Room::Busy` means that the log is slow, which causes no refusal here. `Refusal::Busy` is for the exceeded budget.
         let reason = match turn.log_space_for(self.group) {
             Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),
@@ -259,8 +263,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Starts one read index request for all new reads. If another request is open, `overlap` decides: on a fast link the reads wait
-    /// for it to complete, which saves messages. On a slow link the requests overlap.
+    /// Starts one read index request for all new reads. On a fast link, the reads first wait for an open request to
+    /// complete, which saves messages. On a slow link, several requests may be open. `overlap` tells the two cases apart.
     pub(super) fn start_reads(&mut self, turn: &mut Turn<P, R>) {
         if self.new_reads.is_empty() || !self.overlap.admits(self.read_requests.len()) {
             return;
@@ -287,7 +291,8 @@ impl<P, R> Replica<P, R> {
         turn.out.reads.extend(served);
     }
 
-    /// Handles the leader's decision on a proposal or a membership change.
+    /// Handles the leader's decision on a proposal or a membership change. Both take their request numbers from one sequence, so the
+    /// number is looked up among the proposals first, and then among the changes.
     pub(super) fn on_proposal_outcome(&mut self, turn: &mut Turn<P, R>, outcome: ProposalOutcome) {
         match outcome {
             ProposalOutcome::Appended {
@@ -299,7 +304,7 @@ impl<P, R> Replica<P, R> {
                     if let Some(transitions) = &mut self.transitions
                         && let Some(waiters) = &mut transitions.detached_proposals
                     {
-                        // The group is moving to another shard. That shard will submit the `Await` task below.
+                        // The group is moving to another shard, which takes over the waiter and submits its `Await` task.
                         waiters.push((index, term, waiter));
                         return;
                     }
@@ -312,8 +317,8 @@ impl<P, R> Replica<P, R> {
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
-                    // This returns a change whose caller needs its response now: one that this change displaces from its index, or
-                    // this change itself if its entry was already processed.
+                    // The caller of `completed` gets its response now. `completed` is an earlier change that waited at the same index,
+                    // or `appended` itself if the replica has already processed that entry.
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers
@@ -333,7 +338,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles the result of a read index request. Its reads complete now, or wait until the index is applied.
+    /// Handles the result of a read index request. `index` is the read index or an error. An error fails the request's reads at once.
+    /// Otherwise they complete as soon as the index is applied and the state machine waits for no snapshot.
     pub(super) fn on_read_outcome(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -375,6 +381,7 @@ impl<P, R> Shard<P, R> {
         let Self { groups, turn, .. } = self;
         let timeout_ticks = u64::from(turn.config.forward_ticks);
         let cutoff_tick = turn.ticks.saturating_sub(timeout_ticks);
+        // A replica with a pending request receives every tick, so the other replicas need no visit.
         for group in turn.tick_scheduler.groups_to_tick(turn.ticks) {
             if let Some(replica) = groups.get_mut(&group) {
                 replica.expire_requests(turn, cutoff_tick);

@@ -41,7 +41,7 @@ impl SnapshotReservation {
         self.transfer_slot.is_some() || self.lacks_space
     }
 
-    pub fn is_stalled(&self) -> bool {
+    fn has_reached_stall_limit(&self) -> bool {
         self.sweeps_without_transfer >= MAX_SWEEPS_WITHOUT_TRANSFER
     }
 
@@ -79,12 +79,12 @@ impl<P, R> Replica<P, R> {
             .map(|(id, _)| id)
     }
 
-    /// Releases any earlier slot, and reserves a slot and disk space for a peer's snapshot. Returns whether the file may be written
-    /// now. `turn` is the state that all replicas of this event loop share.
+    /// Reserves a slot and disk space for a peer's snapshot: both or neither. Returns whether the file may be written now.
+    /// `turn` is the state that all replicas of this event loop share.
     pub(super) fn reserve_for_transfer(&mut self, turn: &Turn<P, R>) -> bool {
-        self.reservation.transfer_slot = None;
+        self.reservation.transfer_slot = None; // the new file replaces the one for which an earlier slot was taken
         let bytes = (turn.estimate_snapshot_bytes)(self.group);
-        // A file is also written to replace unreadable log entries. No peer may be waiting then, so this node's own id is used.
+        // A file is also written to replace unreadable log entries. If no peer waits, the slot is taken under this node's own id.
         let receiver = self.next_snapshot_receiver().unwrap_or(self.raft.node());
         let Some(transfer_slot) = turn.peer_budget.slots.take(receiver, bytes) else {
             return false;
@@ -113,7 +113,7 @@ impl<P, R> Replica<P, R> {
     /// Releases a slot that no transfer uses, and retries a refused request for disk space.
     pub(super) fn sweep_reservation(&mut self, turn: &mut Turn<P, R>) {
         if self.snapshots.running_tasks() > 0 {
-            return; // a snapshot is being written or restored
+            return; // a snapshot, a flush or a restore is running
         }
         let is_snapshot_needed = self.peers_needing_snapshot().next().is_some();
         let is_transfer_running = self.is_transfer_running();
@@ -122,7 +122,7 @@ impl<P, R> Replica<P, R> {
             reservation.sweeps_without_transfer =
                 reservation.sweeps_without_transfer.saturating_add(1);
         }
-        if !is_snapshot_needed || reservation.is_stalled() {
+        if !is_snapshot_needed || reservation.has_reached_stall_limit() {
             reservation.transfer_slot = None;
         }
         if std::mem::take(&mut reservation.lacks_space) {
@@ -130,9 +130,9 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the transfer has stalled, and is not running now.
+    /// Whether the transfer is still stalled. The count of sweeps alone does not tell, because it stays when the transfer starts again.
     pub(super) fn has_stalled_transfer(&self) -> bool {
-        self.reservation.is_stalled() && !self.is_transfer_running()
+        self.reservation.has_reached_stall_limit() && !self.is_transfer_running()
     }
 
     /// Whether a snapshot is needed by any peer that has responded within the last `election_timeouts` election timeouts.

@@ -60,17 +60,18 @@ pub(super) struct Retention {
     restored_index: Index,
     /// The number of sweeps since one of the replica's files was last used.
     sweeps_since_file_use: u32,
-    /// Whether a peer was sent a snapshot, and has not caught up yet.
+    /// Whether a peer was sent a snapshot, and has not caught up yet. Peers may then be silent for longer before they count as dead.
     was_snapshot_sent: bool,
     /// Whether the space of one of the replica's files may still be a loan. Each use of a file sets it, and ending the loans clears it.
     may_have_loan: bool,
 }
 
 impl Retention {
-    /// Records that a snapshot file was found, written, received or requested.
+    /// Records that a snapshot file was found, written, received or requested. `index` is zero if a requested file does not exist yet.
     pub fn on_file_used(&mut self, index: Index) {
         self.newest_file_index = self.newest_file_index.max(index);
-        self.may_have_loan = self.newest_file_index > Index::ZERO;
+        let has_file = self.newest_file_index > Index::ZERO;
+        self.may_have_loan = has_file;
         self.sweeps_since_file_use = 0;
     }
 
@@ -103,7 +104,8 @@ impl<P, R> Replica<P, R> {
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
     }
 
-    /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs.
+    /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs. The result is
+    /// the maximum index if no peer sets a limit.
     pub(super) fn compaction_limit_for_peers(&self) -> Index {
         self.peer_resume_indexes().min().unwrap_or(Index(u64::MAX))
     }
@@ -135,7 +137,8 @@ impl<P, R> Replica<P, R> {
         self.raft
             .live_peers(election_timeouts)
             .filter_map(move |peer| {
-                let mut candidates = peer.needed().into_iter().chain(snapshot_index);
+                let own_position = peer.needed();
+                let mut candidates = own_position.into_iter().chain(snapshot_index);
                 candidates.find(|&index| index >= min_resume_index)
             })
     }
@@ -166,7 +169,7 @@ impl<P, R> Replica<P, R> {
         self.has_backlog().then(|| {
             let (first, last) = (self.raft.log().first(), self.backlog_end());
             let entries = last.0 - first.0 + 1;
-            // An estimate of one entry's size, in case the log cannot report the total.
+            // If the log cannot report the total, an entry's size is estimated as the ratio of the two snapshot thresholds.
             let estimated_entry_bytes =
                 (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
             let bytes = turn.log.stored_bytes(self.group, first, last);
@@ -191,6 +194,7 @@ impl<P, R> Replica<P, R> {
             self.compact_backlog_up_to(turn, next_slowest.unwrap_or(Index(u64::MAX)));
         if has_compacted {
             tracing::info!(group = %self.group, "the entries for lagging peers exceed the node's budget: the slowest peer gets a snapshot");
+            // Without a backlog, the replica no longer keeps entries for the receiver of an earlier snapshot.
             self.retention.was_snapshot_sent &= self.has_backlog();
         }
         has_compacted
@@ -233,9 +237,10 @@ impl<P, R> Replica<P, R> {
         // A file is in use while a peer or this replica waits for it. The exception is a file that the peer keeps refusing (a stalled
         // transfer), if any group's snapshot waits for disk space.
         let should_give_up_file = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
-        let is_file_in_use = (self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS)
-            && !should_give_up_file)
-            || self.awaits_state();
+        let is_file_kept_for_peer =
+            self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) && !should_give_up_file;
+        let is_file_in_use = is_file_kept_for_peer || self.awaits_state();
+        // The receiver of a snapshot counts as caught up once no peer needs a snapshot or the backlog.
         let is_peer_behind =
             self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
@@ -245,7 +250,8 @@ impl<P, R> Replica<P, R> {
         } else {
             retention.sweeps_since_file_use.saturating_add(1)
         };
-        if retention.newest_file_index > Index::ZERO {
+        let has_file = retention.newest_file_index > Index::ZERO;
+        if has_file {
             self.expire_files(turn, sweep);
         }
     }
@@ -264,6 +270,8 @@ impl<P, R> Replica<P, R> {
         let unused_time = sweep
             .period
             .saturating_mul(self.retention.sweeps_since_file_use);
+        let is_in_use = unused_time.is_zero();
+        let is_grace_over = unused_time >= sweep.grace;
         // A file is obsolete if the log has been compacted beyond it, so that no replica can continue from it.
         let is_obsolete = file_index < log.first().prev();
         let account = &turn.peer_budget.account;
@@ -271,17 +279,17 @@ impl<P, R> Replica<P, R> {
             true // the account needs the file's space back
         } else if self.saves_by_flush(turn) {
             // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
-            is_obsolete || (unused_time >= sweep.grace && self.other_voter_has_state(file_index))
+            is_obsolete || (is_grace_over && self.other_voter_has_state(file_index))
         } else if self.has_uninstalled_file() {
             // A new snapshot is written. It replaces both the uninstalled file and the replica's own, so nothing is deleted here.
             self.start_fallback_snapshot(turn);
             false
-        } else if self.retention.may_have_loan && !unused_time.is_zero() {
+        } else if self.retention.may_have_loan && !is_in_use {
             // The replica needs the file to repair its own state, so it tries to end the loan. If the disk has too little
             // space for that, the file is deleted after the grace period.
             let has_ended_loans = account.end_loans(self.group);
             self.retention.may_have_loan = !has_ended_loans;
-            !has_ended_loans && unused_time >= sweep.grace
+            !has_ended_loans && is_grace_over
         } else {
             // Otherwise only an obsolete file is deleted, and only to make space for a new one.
             is_obsolete && self.reservation.lacks_space
@@ -290,11 +298,14 @@ impl<P, R> Replica<P, R> {
         if !should_delete || !turn.is_state_persistent {
             return;
         }
-        // The state must be durable before the files are deleted. A state that was restored from this file already is.
-        if file_index == self.retention.restored_index && self.failure().is_none() {
+        // The state must be durable before the files are deleted. A restore from this file has made it durable already.
+        let is_restored_and_intact =
+            file_index == self.retention.restored_index && self.failure().is_none();
+        if is_restored_and_intact {
             self.delete_restored_files(turn, file_index);
         } else {
-            self.start_flush(turn, file_index.next()); // deletes the files once the state is durable
+            let keep_files_from = file_index.next(); // beyond the newest file, so all files are deleted after the flush
+            self.start_flush(turn, keep_files_from);
         }
     }
 }
@@ -352,7 +363,7 @@ impl<P, R> Shard<P, R> {
         self.turn
             .peer_budget
             .report_waiting_for_space(self.id, waiting_for_space);
-        // Each call compacts past one more peer of each group that exceeds the budget.
+        // In each group that exceeds the budget, one call drops the entries that only the slowest peer needs.
         while self.enforce_budget() {}
     }
 

@@ -99,7 +99,7 @@ impl<P, R> Replica<P, R> {
                 self.on_leadership_message(turn, &envelope);
                 self.on_message(turn, envelope);
             }
-            Step::Durable(number) => self.step(turn, Input::Durable(number)),
+            Step::Durable(number) => self.step(turn, Input::Durable(number)), // `step` passes an input to Raft
             Step::Applied(index) => self.on_applied(turn, index),
         }
     }
@@ -122,17 +122,19 @@ impl<P, R> Shard<P, R> {
         mut finish: impl FnMut(&mut Replica<P, R>, &mut Turn<P, R>),
     ) {
         let mut queue = std::mem::take(&mut self.queue);
-        queue.ranges.sort_by_key(|range| range.group);
-        let mut remaining_groups = queue
+        queue.ranges.sort_by_key(|range| range.group); // the sort is stable, so each group's steps keep their order
+        let ranges_by_group = queue
             .ranges
             .chunk_by(|left, right| left.group == right.group);
-        // `Replicas::prefetch` looks up the next three groups itself, so the prefetching of table entries starts at the fourth.
-        let mut groups_to_look_up = remaining_groups
+        // Two more iterators run ahead of the loop, for prefetching. `groups_to_look_up` skips three groups, because
+        // `Replicas::prefetch` looks up the next three itself.
+        let mut later_groups = ranges_by_group.clone();
+        let mut groups_to_look_up = ranges_by_group
             .clone()
             .skip(3)
             .map(|ranges| ranges[0].group);
         let mut ranges_done = 0_usize;
-        for (groups_done, ranges) in remaining_groups.clone().enumerate() {
+        for (groups_done, ranges) in ranges_by_group.enumerate() {
             // The data of later iterations is prefetched into the CPU cache in three parts, which affect only the speed.
             // 1. The entries in the table of replicas.
             if groups_done % LOOKUP_BATCH == 0 {
@@ -140,10 +142,10 @@ impl<P, R> Shard<P, R> {
                     .prefetch_table_entries(groups_to_look_up.by_ref().take(LOOKUP_BATCH));
             }
             // 2. The replicas of the groups after this one.
-            remaining_groups.next();
+            later_groups.next(); // skips the current group
             self.groups
-                .prefetch(remaining_groups.clone().map(|ranges| ranges[0].group));
-            // 3. The steps of later ranges, and their messages.
+                .prefetch(later_groups.clone().map(|ranges| ranges[0].group));
+            // 3. The steps of later ranges, and their messages. Each range of this group prefetches the first step of a range ahead.
             for _ in ranges {
                 let step_ahead = |distance: usize| {
                     queue
@@ -189,7 +191,7 @@ impl<P, R> Shard<P, R> {
                 .push((waiter, Err(ReadError::UnknownGroup(group)))),
             // A peer may be asking about a group that this node has left.
             Step::Message(envelope) => self.respond_after_leaving(&envelope),
-            Step::Tick => self.turn.tick_scheduler.remove(group),
+            Step::Tick => self.turn.tick_scheduler.remove(group), // stops further ticks
             Step::Visit | Step::Durable(_) | Step::Applied(_) => {} // no response is expected
         }
     }

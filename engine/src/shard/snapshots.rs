@@ -38,7 +38,7 @@ use crate::types::{GroupId, Index};
 /// The delay before a failed save is retried, in election timeouts.
 const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 
-/// The snapshot state of one replica.
+/// Tracks the saves and restores of one replica.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     /// The newest durable snapshot on this node.
@@ -51,7 +51,7 @@ pub(super) struct Snapshots {
     paused_until: u64,
     /// The bytes submitted to the apply stage since the last save.
     bytes_since_save: u64,
-    /// The most recent flush deletes the snapshot files before this index.
+    /// The running or last flush deletes the snapshot files before this index.
     keep_files_from: Index,
     /// The lowest index that a snapshot must cover to be useful to a waiting peer. Zero if no peer waits.
     min_index_for_peer: Index,
@@ -67,7 +67,7 @@ pub(super) struct Snapshots {
 }
 
 impl Snapshots {
-    /// Creates the state from the newest stored snapshot and the last compacted index.
+    /// `newest` is the newest stored snapshot. `compacted` is the log's last compacted index, up to which the state counts as durable.
     pub fn new(newest: Option<Snapshot>, compacted: Index) -> Self {
         Self {
             newest,
@@ -86,7 +86,7 @@ impl Snapshots {
         tick < self.paused_until
     }
 
-    /// Returns the first tick in which a save may start.
+    /// Gives access to the end of the pause, so that a move to another shard can convert it to that shard's ticks.
     pub fn paused_until_mut(&mut self) -> &mut u64 {
         &mut self.paused_until
     }
@@ -215,6 +215,7 @@ impl<P, R> Replica<P, R> {
         };
         // The last entry that cannot be read from disk, or zero.
         let unreadable = self.raft.log().unreadable();
+        // A save helps only if no earlier save covers that entry, and a new one would.
         let would_cover_unreadable = durable_index < unreadable && unreadable <= submitted_index;
         self.snapshots.requested_log_length.is_some()
             || (is_log_long && is_worth_cost())
@@ -226,6 +227,7 @@ impl<P, R> Replica<P, R> {
         let is_compaction_due = self.is_compaction_due(turn);
         let submitted_index = self.raft.log().applying();
         let min_index_for_peer = self.snapshots.min_index_for_peer;
+        // A snapshot for a peer is due if the newest one is too old for that peer, and a new one would be recent enough.
         let is_peer_snapshot_due =
             self.snapshots.index() < min_index_for_peer && min_index_for_peer <= submitted_index;
         let is_save_due = is_compaction_due || is_peer_snapshot_due || self.lacks_fallback();
@@ -236,7 +238,8 @@ impl<P, R> Replica<P, R> {
         let is_flush_due = is_compaction_due && saves_by_flush;
         // A flush and a snapshot for a peer alternate if both are due. A snapshot that cannot be written must not block compaction,
         // and the constant flushes of a busy group must not block the peer's snapshot.
-        if is_peer_snapshot_due && (self.snapshots.was_last_save_flush || !is_flush_due) {
+        let should_flush_first = is_flush_due && !self.snapshots.was_last_save_flush;
+        if is_peer_snapshot_due && !should_flush_first {
             // A snapshot for a peer needs disk space, and one of the node's limited slots for transfers.
             if self.reserve_for_transfer(turn) {
                 return self.start_reserved_snapshot(turn);
@@ -264,9 +267,9 @@ impl<P, R> Replica<P, R> {
     /// snapshot can start now.
     pub(super) fn start_fallback_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
         let purpose = if self.lacks_fallback() {
-            Purpose::NewFallback // the log is compacted already, so this file frees no space
+            Purpose::NewFallback // the log is compacted already, so the file frees no space, and is written only if space is ample
         } else {
-            Purpose::Fallback
+            Purpose::Fallback // the file lets the replica compact its log and delete the previous file
         };
         let is_reserved =
             self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
@@ -285,8 +288,8 @@ impl<P, R> Replica<P, R> {
     /// when the disk is almost full.
     fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // The account tracks the free disk space, and refuses each kind of work below that work's `floor`. The disk is almost full if
-        // client writes (`Puts`) have less than `margin` left: the distance from their floor up to the highest one.
+        // Each priority of work has a `floor`: the disk space that it must leave free. The disk counts as almost full if the space
+        // that is free for client writes (`Puts`) is below the highest floor (`Spare`). `fits` adds the floor of `Puts` to `margin`.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         if turn.is_state_persistent
             && (self.lacks_fallback() || !account.fits(Priority::Puts, margin))
@@ -315,6 +318,7 @@ impl<P, R> Replica<P, R> {
         } else {
             self.snapshots.requested_log_length = Some(retained_entries);
             if is_snapshot_current && !self.saves_by_flush(turn) {
+                // The newest snapshot covers all submitted entries, so the compaction needs no further save.
                 self.compact_after_save(turn, self.snapshots.index());
             } else {
                 self.maybe_save(turn);
@@ -331,16 +335,17 @@ impl<P, R> Replica<P, R> {
         (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
     }
 
-    /// Returns the index of the oldest snapshot from which the log can still continue, which is the last compacted index. A pending
-    /// request of `shorten_log` counts as done, as far as the peers' needs allow.
+    /// Returns the lowest index at which a snapshot is useful. The log must continue after the snapshot, so this is the last compacted
+    /// index. If a request of `shorten_log` is pending, it is the index up to which that request will compact.
     fn oldest_useful_snapshot_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
+        // Without a request, `requested_end` is zero and has no effect.
         let requested_end = Index(retained_entries.map_or(0, |retained_entries| {
             log.applying().0.saturating_sub(retained_entries)
         }));
-        log.first()
-            .prev()
-            .max(requested_end.min(self.compaction_limit_for_peers()))
+        let allowed_end = requested_end.min(self.compaction_limit_for_peers());
+        let last_compacted = log.first().prev();
+        last_compacted.max(allowed_end)
     }
 
     /// Starts a flush of all entries that were submitted to the apply stage, unless no save can start now. The snapshot files before
@@ -367,8 +372,9 @@ impl<P, R> Replica<P, R> {
         snapshots.is_save_running = true;
         snapshots.was_last_save_flush = true;
         snapshots.keep_files_from = keep_files_from;
+        // A peer's request that the newest snapshot satisfies is cleared. It would become due again when that snapshot is dropped below.
         if snapshots.min_index_for_peer <= snapshots.index() {
-            snapshots.min_index_for_peer = Index::ZERO; // the need was met, and deleting the file must not revive it
+            snapshots.min_index_for_peer = Index::ZERO;
         }
         snapshots
             .newest
@@ -378,8 +384,8 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(task);
     }
 
-    /// Starts a snapshot at an operator's request. If the newest file is up to date, no new one is written, and the operator gets that
-    /// file. It is therefore marked as used, which postpones its deletion.
+    /// Starts a snapshot at an operator's request. If the newest file is up to date, the operator gets that file instead of a new one.
+    /// The newest file is therefore marked as used, which postpones its deletion.
     pub(super) fn snapshot_on_request(&mut self, turn: &mut Turn<P, R>) {
         self.retention.on_file_used(self.snapshots.index());
         self.start_snapshot(turn);
@@ -413,8 +419,8 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Starts the pending snapshot again from the current state, because entries may have been applied while it waited for a worker.
-    /// Returns whether it has started.
+    /// Replaces a snapshot that has waited for a worker with one of the current state, which may have advanced meanwhile. Returns
+    /// whether the new snapshot has started.
     fn restart_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
         self.snapshots.is_save_running = false; // otherwise `start_snapshot` would do nothing
         self.start_snapshot(turn);
@@ -438,6 +444,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Compacts the log up to `index`, but not beyond the durable state. A restart must replay the entries after that state.
+    /// A witness has no state, and therefore no such limit.
     pub(super) fn compact_within_durable_state(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let end = if self.is_witness {
             index
@@ -479,12 +486,13 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.paused_until = turn.ticks + pause;
                 self.mark_dirty(turn); // an idle replica gets no ticks, so it must wake for the pause to end
             }
+            // The worker has written no file, for example because `on_begin_snapshot` could not start the snapshot.
             SnapshotDone::Postponed => self.snapshots.is_save_running = false,
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_save_running = false;
                 let index = snapshot.index;
                 if self.snapshots.min_index_for_peer <= index {
-                    self.snapshots.min_index_for_peer = Index::ZERO; // if the file is deleted, the peer requests a new one
+                    self.snapshots.min_index_for_peer = Index::ZERO; // the need is met; if the file is deleted, the peer asks again
                 }
                 self.record_snapshot(snapshot);
                 self.raft.on_snapshot_saved();
@@ -501,7 +509,8 @@ impl<P, R> Replica<P, R> {
                 self.retention
                     .on_files_deleted(self.snapshots.keep_files_from);
                 turn.emit_snapshots_deleted(group, &removed);
-                // `delete_restored_files` uses index zero, and flushes nothing. A real flush has that index only if nothing was applied.
+                // Index zero normally marks the task of `delete_restored_files`, which flushes nothing and so allows no compaction.
+                // A real flush has that index only if no entry was ever submitted.
                 let has_flushed = index > Index::ZERO || self.raft.log().applying() == Index::ZERO;
                 if has_flushed {
                     self.compact_after_save(turn, index);
@@ -513,7 +522,7 @@ impl<P, R> Replica<P, R> {
                 // The apply stage reports the failure after the group's pending tasks, so that none runs on the repaired state.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }
-            // The state machine has failed to restore the snapshot.
+            // The state machine has failed to restore the snapshot, whose file may be intact.
             SnapshotDone::NotTaken(index, error) => {
                 self.step(turn, Input::SnapshotLost(index)); // tells the core that it needs another snapshot
                 self.on_state_failed(turn, index, error);
@@ -624,7 +633,7 @@ impl<P, R> Replica<P, R> {
         batch: &mut BatchInFlight,
         write: &mut GroupWrite,
     ) {
-        self.update_witness_flag();
+        self.update_witness_flag(); // the snapshot's membership may have changed this replica's role
         self.refuse_reads_as_witness(turn);
         // `transitions` tracks the membership changes in progress. The snapshot supersedes all changes up to its index, so their
         // callers get their responses now. It also supersedes the apply tasks that were held back for a change.
@@ -639,8 +648,8 @@ impl<P, R> Replica<P, R> {
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_response));
-        // The description is the replica's metadata in the log. It includes the membership. For a replica that is rejoining its group,
-        // it must also keep the desired role and address.
+        // The description is the replica's metadata in the log, and includes the membership. `encoded_description` adds the role and
+        // address with which a rejoining replica asks to join, so that this write does not erase them.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
@@ -692,9 +701,9 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// Lets a worker write the group's pending snapshot:
-    /// 1. `start_snapshot` has queued the snapshot for the workers.
-    /// 2. A worker becomes free, and asks for the current state. That request arrives here.
+    /// Handles step 2 in the writing of a snapshot:
+    /// 1. `start_snapshot` queues the snapshot for the workers.
+    /// 2. A worker becomes free, and asks for the current state.
     /// 3. The worker gets a snapshot of the current state, or the task `Postpone` if none can start now.
     /// 4. The worker reports its outcome, which ends the save.
     pub(super) fn on_begin_snapshot(&mut self, group: GroupId) {
@@ -756,8 +765,8 @@ impl<P, R> Shard<P, R> {
         if status == SnapshotSending::Completed {
             replica.reservation.on_transfer_completed();
         }
-        // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore
-        // verified only if the failure suggests corruption (`Suspect`), and only if it is the newest, because older ones are deleted.
+        // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore verified
+        // only if the failure suggests corruption (`Suspect`). A file other than the newest is not verified, because it will be deleted.
         if status == SnapshotSending::Suspect && replica.snapshots.index() == index {
             let verify = SnapshotTask::Verify(group, index);
             turn.out.snapshot_tasks.push(verify);

@@ -100,14 +100,14 @@ impl<P, R> Replica<P, R> {
     /// state machine's data also counts as failed until another node leads, because only that leader can send it a snapshot.
     fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
-        let lacks_state_and_sender = raft.log().needs_snapshot()
-            && !raft.is_joining()
-            && raft.leader().is_none_or(|leader| leader == raft.node());
+        // A joining replica also needs a snapshot, but only because it still waits for its first state.
+        let needs_repair = raft.log().needs_snapshot() && !raft.is_joining();
+        let lacks_remote_leader = raft.leader().is_none_or(|leader| leader == raft.node());
         let missing_state_error =
             || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
         self.failure()
             .map(Failure::to_error)
-            .or_else(|| lacks_state_and_sender.then(missing_state_error))
+            .or_else(|| (needs_repair && lacks_remote_leader).then(missing_state_error))
     }
 }
 

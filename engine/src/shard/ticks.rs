@@ -102,7 +102,8 @@ impl TickScheduler {
 
     /// Takes the timers that are due by `tick`.
     fn take_due_timers(&mut self, tick: u64) -> BTreeSet<(u64, GroupId)> {
-        let later = self.timers.split_off(&(tick + 1, GroupId(0)));
+        let lowest_later_key = (tick + 1, GroupId(0));
+        let later = self.timers.split_off(&lowest_later_key);
         std::mem::replace(&mut self.timers, later)
     }
 }
@@ -129,8 +130,8 @@ impl<P, R> Replica<P, R> {
                 self.raft.step(Input::Tick);
             }
         } else if self.tick_state.quiesced_until > 0 {
+            // The replica is quiesced. Its core needs no ticks, only the number that remain until it wakes.
             let remaining_ticks = self.tick_state.quiesced_until.saturating_sub(tick);
-            // A quiesced core needs no ticks, only the number that remain until it wakes.
             (self.raft).advance_quiescence(u32::try_from(remaining_ticks).unwrap_or(u32::MAX));
         }
     }
@@ -150,10 +151,13 @@ impl<P, R> Replica<P, R> {
     pub(super) fn update_tick_mode(&mut self, turn: &mut Turn<P, R>) {
         // The number of ticks that the core can skip, or 0 if it is not quiesced.
         let quiescence_ticks = self.raft.skippable_ticks();
-        // A failed snapshot also needs ticks, because it is retried after a delay.
+        // A failed snapshot or flush is retried after a pause, which also needs ticks.
         let is_busy = self.has_pending_request_or_retry() || self.snapshots.is_paused(turn.ticks);
-        if quiescence_ticks == 0 || is_busy {
+        let needs_ticks = quiescence_ticks == 0 || is_busy;
+        let was_quiesced = self.tick_state.quiesced_until > 0;
+        if needs_ticks {
             let should_be_lazy = !is_busy
+                // A lazy replica catches up with all ticks, which would include the discarded one.
                 && !self.tick_state.discards_next_tick
                 // `transitions` holds unfinished operations: a membership change, a repair of the data, or a move to another shard.
                 && self.transitions.is_none()
@@ -167,8 +171,7 @@ impl<P, R> Replica<P, R> {
                 };
                 self.start_ticking(turn, mode);
             }
-        } else if self.tick_state.quiesced_until == 0 {
-            // The core has just quiesced.
+        } else if !was_quiesced {
             turn.tick_scheduler.remove(self.group);
             self.tick_state.is_ticking = false;
             self.tick_state.lazy_caught_up_to = None;
@@ -189,7 +192,8 @@ impl<P, R> Replica<P, R> {
             timer_tick,
             ..
         } = self.tick_state;
-        if timer_tick == 0 || timer_tick > quiesced_until {
+        let has_timer = timer_tick != 0;
+        if !has_timer || timer_tick > quiesced_until {
             turn.tick_scheduler.timers.remove(&(timer_tick, self.group));
             turn.tick_scheduler
                 .timers
@@ -198,10 +202,12 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles the replica's timer. A replica whose quiescence has ended wakes. A replica that has woken early and quiesced again gets
-    /// a new timer, for the end of the new period.
+    /// Handles the replica's timer, in one of three ways:
+    /// - A replica that has woken early and quiesced again gets a new timer, for the end of the new period.
+    /// - A replica whose quiescence has ended wakes.
+    /// - A replica that has woken early and still receives ticks ignores the timer.
     fn on_timer(&mut self, turn: &mut Turn<P, R>) {
-        self.tick_state.timer_tick = 0;
+        self.tick_state.timer_tick = 0; // the replica has no timer now
         if self.tick_state.quiesced_until > turn.ticks {
             self.set_timer(turn);
         } else if !self.tick_state.is_ticking {
@@ -215,8 +221,9 @@ impl<P, R> Replica<P, R> {
             return;
         }
         self.raft.set_time(turn.now);
-        if self.tick_state.lazy_caught_up_to.is_some() {
-            self.pass_skipped_ticks(turn.ticks);
+        let is_lazy = self.tick_state.lazy_caught_up_to.is_some();
+        if is_lazy {
+            self.pass_skipped_ticks(turn.ticks); // includes the current tick
         } else {
             self.raft.step(Input::Tick);
         }

@@ -49,16 +49,17 @@ pub(super) struct Turn<P, R> {
     pub has_no_client_data: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     /// The number of ticks since the shard was created.
     pub ticks: u64,
-    /// The ticket (sequence number) of the newest durable batch of log writes.
+    /// The ticket (sequence number) of the newest durable batch of log writes, or 0 if none is durable yet.
     pub durable_ticket: u64,
     /// The latest clock reading that the shard has received.
     pub now: Moment,
     /// The log's capacity for new entries (`Free`, `Busy` or `Full`) at the start of the turn.
     pub log_space: Room,
-    /// Whether the pending proposals (`uncommitted_bytes`) had used up this shard's part of `queue_bytes` at the start of the turn.
+    /// Whether `uncommitted_bytes` had reached this shard's part of the setting `queue_bytes` at the start of the turn. The shard's
+    /// leaders then refuse proposals.
     pub is_over_uncommitted_budget: bool,
-    /// Tracks whether several groups have written to the log recently. If so, a leader delays the proposals of a busy group, so
-    /// that this group does not crowd out the others.
+    /// Tracks whether the log is *shared*: several groups have written to it recently. A leader then delays the proposals of a busy
+    /// group, so that this group does not crowd out the others.
     pub log_sharing: LogSharing,
     /// The error that has permanently stopped the shard. The shard then acknowledges and serves nothing.
     pub fatal_error: Option<LogError>,
@@ -127,7 +128,7 @@ impl<P, R> Turn<P, R> {
         seed: u64,
     ) -> Self {
         Self {
-            // Only durable entries may be applied. Applying others would need a blocking log write, and a shard never blocks.
+            // A shard applies only durable entries. The other rule needs a blocking log write first, and a shard never blocks.
             limits: Arc::new(Limits {
                 apply_rule: ApplyRule::Durable,
                 ..config.limits
@@ -142,7 +143,7 @@ impl<P, R> Turn<P, R> {
             is_over_uncommitted_budget: false,
             log_sharing: LogSharing::default(),
             fatal_error: None,
-            next_request: seed >> 1, // halved, so that it cannot overflow
+            next_request: seed >> 1, // halved, so that counting up from it cannot overflow
             dirty: Vec::new(),
             groups_to_reconfigure: BTreeSet::new(),
             scheduled_removals: BTreeMap::new(),
