@@ -36,7 +36,7 @@ impl Contact {
     /// Builds a `Contact` from the response of `peer` to a report that was sent at `sent_at`. The catalog must already include the
     /// response's records.
     ///
-    /// Returns `None` if the peer is not the leader (its response has term 0), or if its records have another generation or diverge.
+    /// Returns `None` if the peer is not the leader (its response has term 0), or if the catalog does not cover the peer's records.
     pub fn of(
         peer: NodeId,
         response: &ReportResponse,
@@ -44,13 +44,14 @@ impl Contact {
         sent_at: Duration,
     ) -> Option<Self> {
         let own = catalog.cluster()?;
-        // `response.copy` identifies the version of the peer's catalog. It must not be ahead of this catalog, or diverge from it.
-        let has_same_history = response.copy.is_none_or(|copy| {
-            copy.generation == own.generation
-                && position(&copy) <= position(own)
-                && !catalog.contradicts_copy(&copy)
+        // `response.copy` identifies the version of the peer's catalog. This catalog covers that version if it has the same
+        // generation, is at least as new, and does not diverge from it.
+        let covers_peer_records = response.copy.is_none_or(|peer_version| {
+            peer_version.generation == own.generation
+                && position(&peer_version) <= position(own)
+                && !catalog.contradicts_copy(&peer_version)
         });
-        (response.term != 0 && has_same_history).then_some(Self {
+        (response.term != 0 && covers_peer_records).then_some(Self {
             leader: peer,
             term: response.term,
             at: sent_at,
@@ -75,11 +76,11 @@ pub fn search_targets(catalog: &Catalog, node: NodeId, random: usize) -> BTreeSe
         .cycle()
         .skip(random % others.len().max(1))
         .take(EXTRA_SEARCH_TARGETS);
-    let members = catalog
+    let directory_voters = catalog
         .directory()
         .into_iter()
         .flat_map(|group| &group.nodes);
-    members
+    directory_voters
         .chain(extra_targets)
         .copied()
         .filter_map(NodeId::new)
@@ -88,7 +89,7 @@ pub fn search_targets(catalog: &Catalog, node: NodeId, random: usize) -> BTreeSe
 }
 
 /// Returns the response to a report, with the records that the reporting node lacks. `copy` identifies the version of that node's
-/// catalog. `term` is 0 unless this node leads the directory.
+/// catalog. `term` is 0 unless this node leads the directory. An unknown `leader` is sent as 0.
 pub fn response(
     catalog: &Catalog,
     copy: &ClusterRecord,

@@ -250,18 +250,21 @@ impl Health {
             observed,
         } = context;
         let leaderless = || self.leaderless.older_than(now, settings.election_time);
-        // `Standing::Current` means that the replica has caught up once. A group that is still being created does not count.
+        // A replica is `Current` once it has caught up with a leader. A group that is still being created has had no leader to lose.
         let has_been_in_service =
             |(group, _)| observed.lookups.replica(group).standing == Standing::Current;
-        // A node that is registered ("enrolled") in a cluster is judged by its contact with the leader of the cluster's metadata group.
-        // `Confirmed` means that this leader has just responded. Any other node must have lost the leader of a group that it served.
+        // Whether a leader that this node should hear from is missing. A node that is registered ("enrolled") in the directory, the
+        // cluster's metadata group, reports to the directory's leader periodically. It therefore expects responses from that leader.
         let has_lost_leader = || match observed.enrolment {
+            // The node is not enrolled, so only its own replicas can show the loss of a leader.
             Enrolment::None => leaderless().any(has_been_in_service),
+            // The directory's leader has not responded to the recent reports.
             Enrolment::Unconfirmed => true,
+            // The directory's leader has just responded.
             Enrolment::Confirmed => false,
         };
-        // `knows_leader` is true if any local replica knows a leader.
-        let lacks_all_leaders = !observed.unsettled.knows_leader && has_lost_leader();
+        let any_replica_knows_leader = observed.unsettled.knows_leader;
+        let lacks_all_leaders = !any_replica_knows_leader && has_lost_leader();
         // A sick disk is full, slow or failed.
         let is_in_trouble = lacks_all_leaders
             || observed.disk.is_sick()
@@ -302,12 +305,15 @@ impl Health {
                 continue;
             };
             let is_minority = !is_quorum(&members, |node| verdicts.reached.contains(&node));
-            let peers_know_leader =
-                self.peers
-                    .any_knows_leader(group, &members, since + settings.election_time);
-            // A replica is cut off if it knows no leader while the other members may still have one: a peer reports that leader, or this
-            // node reaches no quorum. The second rule would end client streams, so an etcd member does not apply it.
-            if peers_know_leader || (is_minority && !settings.is_etcd_member) {
+            // A peer may notice the loss of the leader later than this node, so only checks from an election timeout later count.
+            let checks_count_from = since + settings.election_time;
+            let peer_knows_leader = self
+                .peers
+                .any_knows_leader(group, &members, checks_count_from);
+            // A replica is cut off if it knows no leader while the other members may still have one. Its client streams then end.
+            // Being in a minority is enough for that, except on an etcd member: etcd keeps its streams open in a minority.
+            let is_cut_off_as_minority = is_minority && !settings.is_etcd_member;
+            if peer_knows_leader || is_cut_off_as_minority {
                 verdicts.cut_off.insert(group);
             }
             if now > since + settings.settling_time() {
@@ -318,7 +324,8 @@ impl Health {
         let long_replays = self.replaying.older_than(now, settings.settling_time());
         verdicts.long_replays = long_replays.map(|(group, _)| group).collect();
 
-        // The state is worse if another replica is cut off, another path is lossy, or the node can no longer append entries.
+        // The state is worse if one more replica is cut off, one more path is lossy, or the disk has stopped taking log entries.
+        // `condition` is the state of the disk.
         let has_worsened = !verdicts.cut_off.is_subset(&self.last.cut_off)
             || !verdicts.lossy_peers.is_subset(&self.last.lossy_peers)
             || (self.last.condition().takes_entries() && !verdicts.condition().takes_entries());
@@ -347,12 +354,11 @@ impl Health {
         if verdicts.declined.is_empty() && !self.last.declined.is_empty() {
             self.leadership.on_declining_ended(context.now);
         }
-        let shifts = self.leadership.step(
-            context.now,
-            verdicts.condition_as_member(),
-            targets,
-            can_transfer,
-        );
+        // `condition_as_member` is the state of the disk, except that a node that is isolated by lossy paths counts as failed.
+        let condition = verdicts.condition_as_member();
+        let shifts = self
+            .leadership
+            .step(context.now, condition, targets, can_transfer);
         actions.extend(shifts.into_iter().map(Action::Shift));
     }
 }

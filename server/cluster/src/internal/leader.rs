@@ -106,9 +106,10 @@ pub struct Leader {
     /// changes under one revision and term. The tag tells those divergent histories apart.
     tenure: NonZeroU64,
     limits: Limits,
-    /// The leader's state: the committed records, and the nodes' status reports.
+    /// The leader's state: the committed records, and the nodes' status reports. It is empty until the loading completes.
     directory: Directory,
-    /// The records with which the term starts. They wait here while a new directory's empty log is being filled with them.
+    /// The records with which the term starts, until the loading completes. That takes several steps only in a new directory, whose
+    /// empty log must first be filled with these records.
     initial_records: Option<Records>,
     /// The remaining batches of the current change. The first one is being written.
     unwritten_batches: VecDeque<Records>,
@@ -168,6 +169,7 @@ impl Leader {
         self.advance(view, None)
     }
 
+    /// Returns the leader's two clocks: its time in office, and the wall-clock time.
     fn now(&self, view: &View) -> Now {
         Now {
             led: self.time_in_office,
@@ -226,12 +228,10 @@ impl Leader {
             return Ok((to_apply, Next::Write(batch.clone())));
         }
         if let Some(log) = self.initial_records.take() {
+            // The loading completes here: the log has all initial records, and they become the leader's state.
             // A node whose copy is newer than the log must not lead, because it would assign ids and revisions a second time.
-            check_log_is_current(
-                self.group_and_term.0,
-                &log.cluster.unwrap_or_default(),
-                &view.copy,
-            )?;
+            let (group, _) = self.group_and_term;
+            check_log_is_current(group, &log.cluster.unwrap_or_default(), &view.copy)?;
             self.directory = Directory::with_retention(
                 self.limits.retention_millis,
                 log.clone(),
@@ -261,8 +261,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Whether the process was paused, so that another leader may have been elected meanwhile. The caller must then confirm its
-    /// leadership with a read index before it runs a round or responds.
+    /// Whether the next round is so long overdue that the process counts as paused. Another leader may have been elected meanwhile,
+    /// so the caller must confirm its leadership with a read index before it runs a round or responds.
     pub fn was_paused(&self, now: Duration) -> bool {
         now >= self.last_round + 2 * MAX_ROUND_TIME
     }

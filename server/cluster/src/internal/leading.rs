@@ -128,12 +128,14 @@ pub fn completion<'a>(
     order: &Order,
     group: GroupId,
 ) -> Result<Completion<'a>, Status> {
+    // `find` takes a group's name, or its id as text.
     let record = catalog.find(&group.to_string())?;
-    let done = |record: &'a GroupRecord| match record.pending {
+    let done_with_or_without_fence = |record: &'a GroupRecord| match record.pending {
         Some(_) => Completion::DoneBeforeFence(record),
         None => Completion::Done(record),
     };
-    // A group is sealed if it must refuse all clients, because it is deleted or replaced. `pending.names` are its former names.
+    // A fence must be awaited if it takes something away: all clients, because the group is deleted or replaced (`is_sealed`), or
+    // the group's former names (`pending.names`).
     let must_await_fence = record
         .pending
         .as_ref()
@@ -141,7 +143,8 @@ pub fn completion<'a>(
     Ok(match order {
         // An update without a rename needs no fence. A pending fence belongs to another order.
         Order::UpdateGroup(request) if request.name.is_none() => Completion::Done(record),
-        // `successor` is the id of the group that replaces this one, or 0 if there is none.
+        // `successor` is the id of the group that replaces this one, or 0 if there is none. The record no longer has the requested
+        // successor if another order has changed it since.
         Order::ReplaceGroup(request) if request.successor != record.successor => {
             return Err(Status::aborted(format!(
                 "group {} was not replaced: another command came between",
@@ -150,7 +153,7 @@ pub fn completion<'a>(
         }
         // The replaced group is already deleted, so only the fence of its successor can still be missing.
         Order::ReplaceGroup(request) if request.successor != 0 && !is_live(record) => {
-            done(catalog.find(&request.successor.to_string())?)
+            done_with_or_without_fence(catalog.find(&request.successor.to_string())?)
         }
         _ if must_await_fence => Completion::Pending(Status::failed_precondition(format!(
             "the change is recorded, but group {} (id {group}) has not logged it, and keeps its former name reserved: the change \
@@ -158,6 +161,6 @@ pub fn completion<'a>(
             label(record),
             list(&record.nodes)
         ))),
-        _ => done(record),
+        _ => done_with_or_without_fence(record),
     })
 }

@@ -99,6 +99,7 @@ impl Steward<'_> {
             .other_members
             .iter()
             .filter(|node| active_move.is_none_or(|replica_move| replica_move.to != **node));
+        // `expected` makes the change fail if the membership has changed since `status` was read.
         let mut change = ConfChange {
             expected: Some(status.membership.index),
             ..ConfChange::new(Transition::Auto, Vec::new())
@@ -106,11 +107,10 @@ impl Steward<'_> {
         if let Some(extra) = extra_members.next().copied() {
             // A learner that this record does not mention may belong to a move in a newer record. Its removal therefore waits for
             // `CONTACT_LIFETIME`, within which this node receives the newer record or stops trusting its copy of the records.
-            if waited < CONTACT_LIFETIME
-                && record
-                    .r#move
-                    .is_none_or(|replica_move| replica_move.to != extra)
-            {
+            let is_unknown_to_record = record
+                .r#move
+                .is_none_or(|replica_move| replica_move.to != extra);
+            if is_unknown_to_record && waited < CONTACT_LIFETIME {
                 return Action::Wait;
             }
             change
@@ -135,7 +135,8 @@ impl Steward<'_> {
         if change.changes.is_empty() {
             return report_if_needed(record, sighting);
         }
-        // The Raft core refuses a change while too few voters respond. The report is sent only in that case, and says so.
+        // The Raft core refuses a change while too few voters respond. The report in `Action::Change` is sent only after a refusal,
+        // so it can already name those voters as the cause of the wait.
         "a majority of the old and of the new voters".clone_into(&mut sighting.waits_for);
         Action::Change(
             change.into(),
@@ -146,6 +147,8 @@ impl Steward<'_> {
     /// Returns the next step of a move: waiting for the new node, transferring the leadership, or changing the membership.
     fn next_step(&self, replica_move: Move, status: &GroupStatus) -> Next {
         let membership = &status.membership;
+        // The move removes `from` and adds `to`. An id of 0 becomes `None`: the group then only grows, or only shrinks.
+        // `from` is also `None` once that node has been removed.
         let from =
             NodeId::new(replica_move.from).filter(|node| membership.members.contains_key(node));
         let to = NodeId::new(replica_move.to);
@@ -190,7 +193,8 @@ impl Steward<'_> {
             );
             return Next::Wait(COPY_PERCENT, waits_for);
         }
-        // A leader that is being removed first transfers its leadership to the remaining member with the longest log.
+        // A leader that is being removed first transfers its leadership to the responding member with the longest log. The new node
+        // is still a learner, and cannot lead. Without a candidate, the leader proposes its own removal.
         if from == Some(me) {
             let targets = membership.members.keys().copied();
             let targets =
@@ -209,6 +213,7 @@ impl Steward<'_> {
     /// Returns `Next::Wait` while a learner is still catching up, or `None` once it has caught up.
     fn wait_for_learner(&self, status: &GroupStatus, learner: NodeId) -> Option<Next> {
         let progress = follower(status, learner);
+        // The learner has the group's state once it receives entries normally, and has acknowledged the last membership change.
         let replicated = progress.filter(|progress| progress.state == ProgressState::Replicate);
         if let Some(progress) =
             replicated.filter(|progress| progress.matched >= status.membership.index)
@@ -217,6 +222,7 @@ impl Steward<'_> {
             let waits_for = format!("node {learner} to catch up");
             return (missing_entries > MAX_LAG).then_some(Next::Wait(COPY_PERCENT, waits_for));
         }
+        // The progress is 0 percent while no snapshot is being sent.
         let (sent_bytes, total_bytes) = self
             .replicas
             .snapshot_progress(status.group, learner)

@@ -41,8 +41,8 @@ pub(crate) fn has_member(sighting: &Sighting, node: u32) -> bool {
     sighting.nodes.contains(&node) || sighting.other_members.contains(&node)
 }
 
-/// Whether a leader's report shows a recovery that the group's record lacks. The reported epoch is then higher, and a member is
-/// missing that no planned replica move has removed.
+/// Whether a leader's report shows a quorum recovery that the group's record lacks. Such a report has a higher epoch than the record.
+/// It also omits a recorded member, other than the one that a replica move is removing.
 pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting) -> bool {
     let has_left_without_move = |node: &u32| {
         !has_member(sighting, *node) && group.r#move.is_none_or(|step| step.from != *node)
@@ -85,6 +85,7 @@ pub fn check_survivor(
         )));
     }
     match record_of(catalog, group, node) {
+        // An earlier recovery has left this replica out: the record lists it as an outcast, or its term predates that recovery.
         Some(record) if record.outcasts.contains(&node.get()) || epoch(term) < record.epoch => {
             Err(refused(format!(
                 "group {group} was recovered without the replica on node {node}: choose another survivor, or import a backup"
@@ -146,7 +147,8 @@ impl Recovery {
         }
     }
 
-    /// Records a node's copy. `response` is `None` if the node has not responded.
+    /// Handles the outcome of a `Claim` or a `Probe`, and keeps the node's copy if it is the newest so far. `response` is `None` if
+    /// the node has not responded.
     pub fn on_copy(&mut self, node: &NodeRecord, response: Option<Description>) {
         let response = response.unwrap_or_default();
         let newest_cluster = self.newest.cluster.unwrap_or_default();
@@ -212,7 +214,7 @@ impl Recovery {
                 Some(false) => {}
             }
         }
-        // A retired node may be the founder only if no other node survives.
+        // The founder needs a record in the newest copy. A retired node may be the founder only if there are no survivors.
         let has_survivors = survivors.clone().next().is_some();
         let founder = find_node(self.founder.get());
         if founder.is_none_or(|node| node.wish() == Wish::Retired && has_survivors) {

@@ -80,11 +80,11 @@ pub fn founding(seat: u32, join_count: usize, responses: &[Option<Waiting>]) -> 
 pub enum Unhealed {
     /// The node has not yet received the group records from the directory, the cluster's metadata group.
     Unenrolled,
-    /// This node id of an earlier disk of the seat is still a voter.
+    /// An earlier disk of the seat is still a voter. The value is that disk's node id.
     FormerVoter(u32),
-    /// This node id of a later disk of the seat is a voter, so the node runs on an outdated disk.
+    /// A later disk of the seat is a voter, so the node runs on an outdated disk. The value is the later disk's node id.
     LaterVoter(u32),
-    /// This group lacks a voter.
+    /// A group lacks a voter. The value is the group's id.
     MissingVoter(u32),
 }
 
@@ -107,6 +107,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     }
     // A retired node has left the cluster for good.
     let is_retired = |id: &u32| catalog.is_retired(*id);
+    // A group with a single voter has no other replica from which a lost one could be rebuilt.
     let is_repairable =
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
     for group in catalog.groups().filter(is_repairable) {
@@ -115,6 +116,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
             return Err(if id > node {
                 Unhealed::LaterVoter(id)
             } else if is_retired(&id) {
+                // `FormerVoter` advises the operator to retire the earlier disk, which has already happened.
                 Unhealed::MissingVoter(group.group_id)
             } else {
                 Unhealed::FormerVoter(id)
@@ -122,7 +124,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
         }
         let retired_voters = group.nodes.iter().copied().filter(is_retired).count();
         if 2 * retired_voters >= group.nodes.len() {
-            // The group has lost its quorum on other nodes, and cannot grow.
+            // At least half of the voters are retired. Such a group has no quorum and cannot add a voter, so waiting would not help.
             continue;
         }
         // A group replaces a seat's former id in two steps, because both ids have the same address: it removes the former id, and then

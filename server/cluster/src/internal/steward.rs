@@ -102,7 +102,9 @@ enum Need {
     /// The group was permanently deleted, so the replica must be discarded.
     Purge,
     /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a former directory that a recovery has
-    /// replaced. A failed export is retried until it succeeds, or until the group is purged and its data is no longer wanted.
+    /// replaced. A former directory still runs, so it is first stopped like an outcast.
+    ///
+    /// A failed export is retried until it succeeds, or until the group is purged and its data is no longer wanted.
     SetAside,
     /// The record lists this replica as an outcast, but it still runs. Once it has stopped, the need becomes `SetAside`.
     StopOutcast,
@@ -185,10 +187,11 @@ impl Task {
                 Action::ExportAndDiscard
             }
             (Need::SetAside | Need::Purge, _) => Action::Discard,
-            // A fence may be proposed even if the catalog is not current. The remaining actions need a current catalog.
+            // A fence may be proposed even if the catalog is not current. `lead` proposes it once the leadership is confirmed.
             (Need::Lead, Some(record)) if steward.fence_command(record).is_some() => {
                 Action::ConfirmLeadership
             }
+            // All actions below need a current catalog.
             _ if !steward.is_catalog_current => Action::Wait,
             (Need::Join, Some(record)) => steward
                 .membership_for_join(record)
@@ -207,6 +210,7 @@ impl Task {
                     // The replica is exported, because a record does not prove that the remaining members have its writes. Their disks
                     // may have been rolled back.
                     (Need::DropRemovedReplica, 0) => Action::ExportAndDiscard,
+                    // In a recovered group, a removed replica is treated as an outcast. `SetAside` exports it once it has stopped.
                     _ => Action::Stop,
                 }
             }
@@ -225,7 +229,7 @@ impl Task {
             "the status is that of the task's group"
         );
         // The membership is unsettled during a joint change. It is also unsettled after a quorum recovery, until the lost members are
-        // removed. The leader then has fewer followers than other members.
+        // removed. Until then, the membership lists nodes that the leader does not count among its followers.
         let is_membership_settled = status.membership.joint.is_none()
             && status.followers.len() + 1 >= status.membership.members.len();
         if status.leader != Some(steward.node)
@@ -249,10 +253,11 @@ impl Task {
         report.is_fenced =
             record.pending.is_some() && logged_fence == Some(steward.wanted_fence(record));
         // A logged fence is reported before any replica move continues, unless the directory has yet to learn of a quorum recovery.
-        let is_urgent = report.is_fenced && !shows_unrecorded_recovery(record, &report);
+        let must_report_fence_first =
+            report.is_fenced && !shows_unrecorded_recovery(record, &report);
         if !steward.is_catalog_current {
             Action::Wait
-        } else if record.is_pinned || is_urgent {
+        } else if record.is_pinned || must_report_fence_first {
             report_if_needed(record, report)
         } else {
             steward.advance_move(
@@ -274,7 +279,7 @@ impl Task {
 /// Returns the groups whose records have changed since `last_position`, and sets `last_position` to the catalog's current position.
 ///
 /// A position is the directory's generation, which rises with each recovery of the directory, and its revision. All groups are returned
-/// if the generation has changed.
+/// if the generation has changed, by asking for the changes since revision 0.
 pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
     let (last_generation, last_revision) = *last_position;
     let (generation, revision) = catalog.cluster().map(position).unwrap_or_default();
@@ -344,6 +349,7 @@ impl Steward<'_> {
             let leads = replicas
                 .replica(group)
                 .is_some_and(|(_, leader)| leader == Some(me));
+            // A peer's voter is judged only by the group's leader. The local voter is judged by its own state.
             let is_unfit = |node: &&u32| match NodeId::new(**node) {
                 Some(peer) if peer != me => leads && !replicas.is_working(group, peer),
                 Some(_) | None => !replicas.has_state(group) || replicas.is_outcast(group),
@@ -376,6 +382,7 @@ impl Steward<'_> {
     }
 
     /// Returns the version of a group's record: the directory's generation, which rises with each recovery, and the revision.
+    /// A group without a record has revision 0.
     fn version(&self, group: GroupId) -> (u32, u64) {
         (
             self.generation(),
@@ -438,6 +445,7 @@ impl Steward<'_> {
         } else if self.is_move_target(record) && !has_joined() {
             Some(Need::Join)
         } else if !is_member && !leads && !record.is_pinned {
+            // The record no longer lists this replica. A replica that reaches its leader is left to learn of its removal from the log.
             let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
             // `configuration` is the log index of a membership. The record has a newer membership, which lacks this node.
             let has_missed_removal = report.configuration < record.configuration;
@@ -456,6 +464,7 @@ impl Steward<'_> {
         if record.state() == State::Purged {
             None
         } else if record.outcasts.contains(&me) {
+            // The record lists an outcast until the directory learns that its replica is gone.
             Some(Need::ReportAbsence)
         } else if is_voter
             && record.founders.contains(&me)
@@ -463,6 +472,7 @@ impl Steward<'_> {
         {
             Some(Need::Bootstrap)
         } else if is_voter {
+            // The report leads to this voter's replacement. That is not possible in a pinned group, or for a group's only voter.
             (!record.is_pinned && record.nodes.len() > 1).then_some(Need::ReportAbsence)
         } else {
             self.is_move_target(record).then_some(Need::Join)
@@ -486,6 +496,7 @@ impl Steward<'_> {
     fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
         let logged = self.replicas.logged(GroupId(record.group_id));
         let wanted = self.wanted_fence(record);
+        // A sealed group gives up its name.
         let name = if wanted.is_sealed { "" } else { &record.name };
         let is_logged =
             logged.name == name && logged.fence.unwrap_or_default().is_sealed == wanted.is_sealed;
@@ -497,6 +508,7 @@ impl Steward<'_> {
         {
             fence::is_newer(wanted, logged.fence).then(|| fence::encode(wanted, name))
         } else if self.is_catalog_current && logged.name != name {
+            // The plain rename carries no revision, so it needs a current catalog.
             let (name, replaces) = (name.to_owned(), logged.name);
             encode_command(Request::Name(GroupName { name, replaces })).ok()
         } else {

@@ -43,6 +43,7 @@ impl<B: Backend> Binding<B> {
     /// a fence, the call is also checked against it.
     pub fn check(&self) -> Result<(), Status> {
         let group = self.group;
+        // A group that has only moved to other nodes yields `Elsewhere` here, and not `UnknownGroup`.
         let is_deleted =
             self.gate.backend().check_local(group) == Err(BackendError::UnknownGroup(group));
         let cause = if is_deleted {
@@ -63,6 +64,7 @@ impl<B: Backend> Binding<B> {
     fn name_selects_group(&self, name: &str) -> bool {
         match self.gate.find(GroupRef::Name(name.to_owned())) {
             Ok(found) => found == self.group,
+            // Several groups have this name. The binding holds while the bound group is one of them.
             Err(BackendError::Ambiguous { groups, .. }) => groups.contains(&self.group.0),
             Err(_) => false,
         }

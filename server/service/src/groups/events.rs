@@ -144,14 +144,12 @@ impl GroupState {
         self.member_events.iter().any(is_ready)
     }
 
-    /// Adds an entry to the leader history. Consecutive terms without a leader share one entry, whose `node_id` is 0.
+    /// Adds an entry to the leader history. Consecutive terms without a leader share one entry, whose `node_id` is 0. The terms
+    /// before the first known leader get no entry.
     fn add_to_leader_history(&mut self, term: Term, leader: Option<NodeId>, now: SystemTime) {
-        if leader.is_none()
-            && self
-                .leader_history
-                .first()
-                .is_none_or(|last| last.node_id == 0)
-        {
+        let newest_entry = self.leader_history.first();
+        let was_leaderless = newest_entry.is_none_or(|entry| entry.node_id == 0);
+        if leader.is_none() && was_leaderless {
             return;
         }
         let since = now
@@ -401,8 +399,8 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, error } => {
-                    // A halted replica cannot apply further entries. Some errors also mean that it has withdrawn: it stops serving
-                    // but keeps its data.
+                    // A halted replica cannot apply further entries, so it loses its `MemberReady` event. Some errors also mean that
+                    // it has withdrawn: it stops serving but keeps its data.
                     if let Some(withdrawal) = Withdrawal::of(&error) {
                         node_state.withdrawn.insert(group, withdrawal);
                     }
@@ -460,6 +458,7 @@ impl ConnectionSink for EventHub {
                 }
                 event
             }
+            // A failed attempt to connect and a broken connection have the same event. Only the latter was open.
             ConnectionState::Failed => failed(info),
             ConnectionState::Broken => {
                 node_state.end_connection(node, kind, address);

@@ -238,6 +238,7 @@ impl<B: Backend> Gate<B> {
         {
             return Err(BackendError::Elsewhere(group).into());
         }
+        // A missing or unreadable replica is not reported as leaderless, because that would hide its own error.
         if self.lacks_leader(group, metadata) && self.backend.check_local(group).is_ok() {
             return Err(BackendError::NoLeader.into());
         }
@@ -276,12 +277,14 @@ impl<B: Backend> Gate<B> {
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
-        // The "reach" is the part of a request whose cost depends on the group's state, such as a key range. That cost is estimated
-        // and charged to the rate limit. An expensive request also waits for a second permit, which limits how many such requests run.
+        // The "reach" is the part of a request whose cost depends on the group's state, such as a key range. A cheap request has none.
+        // `charge_work` estimates that cost, and charges it to the rate limit. If the cost is high, it also waits for a second permit,
+        // which limits how many expensive requests run.
         let expensive_permit = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_permission_before_charge(group, from, &request)).await?;
-                // The estimate needs a quorum, so an `Unavailable` error counts as a failed proposal in the metrics.
+                // The estimate may wait for a read barrier, which needs a quorum. `pending` therefore counts an `Unavailable` error
+                // as a failed proposal in the metrics.
                 let pending = PendingWrite::begin(self, group);
                 let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
                 let error = charged.as_ref().err();
@@ -332,6 +335,7 @@ impl<B: Backend> Gate<B> {
         let response = outcome.result.map_err(refused)?;
         // `take` extracts the response of the expected type `A`.
         let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;
+        // `sign_for` adds the ids of the cluster and of this node.
         self.sign_for(group, response.header());
         permit.succeed(response.encoded_len());
         Ok(response)
@@ -342,11 +346,13 @@ impl<B: Backend> Gate<B> {
         if matches!(from, Credentials::None) {
             return Ok(Caller::default());
         }
+        // `caller_now` never blocks. It returns `None` if the state is not available at once, or if it rejects the credentials.
         if let Some(caller) = self.backend.machine().caller_now(group, from) {
             return Ok(caller);
         }
         match self.backend.check_local(group) {
             Err(error) if error.is_absence() => return Err(error.into()),
+            // Only a missing replica prevents the lookup.
             Ok(_) | Err(_) => {}
         }
         let look_up_caller = || {
@@ -422,7 +428,8 @@ impl<B: Backend> Gate<B> {
     ) -> Result<T, Status> {
         match ask().await {
             Err(status) if status.code() == Code::Unauthenticated => {
-                self.barrier(group, false).await?;
+                let is_serializable = false;
+                self.barrier(group, is_serializable).await?;
                 ask().await
             }
             response => response,
@@ -441,8 +448,9 @@ impl<B: Backend> Gate<B> {
     ) -> Result<GroupId, Status> {
         let (group, from) = self.sender(request)?;
         match self.backend.check_local(group) {
-            // Without a usable local replica, the group's users are unknown.
+            // Without a usable local replica, the group's users are unknown. Only a request that needs `root` is refused for that.
             Err(error) if need == Need::Root => return Err(error.into()),
+            // Any request is refused if the replica is missing.
             Err(error) if error.is_absence() => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
@@ -509,12 +517,14 @@ impl<B: Backend> Gate<B> {
             return true;
         }
         let quota = self.backend.group_quota(group);
+        let quota_with_margin = quota.saturating_add(quota / 16);
+        let used_bytes = self.backend.machine().bytes_now(group);
         // `Stop::All` means that a member is so short of memory that even small requests are refused.
-        let is_within_margin = !is_at_quota(
-            self.backend.machine().bytes_now(group),
-            quota.saturating_add(quota / 16),
-        ) && self.admission.growth.stop_of(group) != Some(Stop::All);
-        is_within_margin && request.encoded_len() <= SMALL_REQUEST_BYTES && !self.lacks_disk(group)
+        let accepts_small_requests = !is_at_quota(used_bytes, quota_with_margin)
+            && self.admission.growth.stop_of(group) != Some(Stop::All);
+        accepts_small_requests
+            && request.encoded_len() <= SMALL_REQUEST_BYTES
+            && !self.lacks_disk(group)
     }
 
     /// Waits for a read barrier, and returns the log index that the state must include to serve the read.
@@ -603,6 +613,7 @@ impl<B: Backend> Gate<B> {
                 let reserved = weak_reservation
                     .upgrade()
                     .and_then(|shared| shared.lock().take());
+                // `partial` accounts for the memory of the response while that response grows.
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
                     weak_reservation.strong_count() > 0 && partial.add(bytes)
@@ -634,7 +645,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// As [`Self::ask`], for a caller that brings its own concurrency permit.
-    /// The thread's time is charged to the lane, but the call does not wait for the lane's rate limit.
+    /// The thread's time is charged to `lane`, if one is given. The call does not wait for that lane's rate limit.
     pub async fn ask_in<T: Send + 'static>(
         &self,
         thread_permit: OwnedSemaphorePermit,

@@ -223,7 +223,7 @@ impl Backend for HostBackend {
         }
         match self.events.standing(group) {
             Standing::Absent => Err(self.refine_unknown_group(BackendError::UnknownGroup(group))),
-            // A witness votes but stores no data. `data_elsewhere` returns the members that the client should ask instead.
+            // A witness votes but stores no data. For a witness, `data_elsewhere` returns the members that the client should ask.
             Standing::Witness | Standing::NoState => Err(match self.events.data_elsewhere(group) {
                 Some(members) => read_error(ReadError::Witness(members)),
                 // The replica has stopped because its log conflicts with those of its peers.
@@ -235,7 +235,8 @@ impl Backend for HostBackend {
                 None => no_state_error(group),
             }),
             Standing::Replaying | Standing::Current => {
-                let has_storage_failed = self.host.metrics().fenced.get() != 0; // the log or the store has failed
+                // The engine calls a node "fenced" once its log or its store has failed. This is unrelated to a group's fence.
+                let has_storage_failed = self.host.metrics().fenced.get() != 0;
                 (!has_storage_failed)
                     .then_some(FIRST_ENTRY)
                     .ok_or(BackendError::Fenced)
@@ -317,7 +318,7 @@ impl Backend for HostBackend {
     }
 
     /// Returns the cluster id for a group's response headers. It depends on the command format (the version of the encoding of log
-    /// entries) with which the group was created. A group with a format below 2 uses the id of the whole cluster. A newer group
+    /// entries) with which the group was created. A group with format 1 or 0 (unknown) uses the id of the whole cluster. A newer group
     /// derives its own id, which never changes and needs no storage.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.node_info.cluster_id;
@@ -327,12 +328,13 @@ impl Backend for HostBackend {
         if initial_format.is_none_or(|format| format < 2) {
             return cluster;
         }
-        // The multiplier is odd, so no two groups of a cluster have the same id.
+        // The multiplier is odd, so no two groups of a cluster have the same id. The id 0 is avoided, because it reads as unset.
         let derived_id =
             (cluster.rotate_left(32) ^ u64::from(group.0)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         derived_id.max(1)
     }
 
+    /// Returns the newest command format that the group allows and all its voters support, or 0 if it has no local replica.
     fn command_format(&self, group: GroupId) -> u32 {
         self.events
             .format(group, Membership::usable_format)
@@ -456,6 +458,7 @@ fn propose_error(error: ProposeError) -> BackendError {
         ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
         ProposeError::Stateless(group) => no_state_error(group),
         ProposeError::DiskFull => BackendError::DiskFull,
+        // The proposal's outcome is unknown, as it is after a timeout.
         ProposeError::Unknown => BackendError::Timeout,
         ProposeError::Fenced(_) => BackendError::Fenced,
         ProposeError::Stopped => BackendError::Stopped,

@@ -53,7 +53,7 @@ struct MonitorState {
 #[derive(Debug, Default)]
 struct GroupSignal {
     signal: Weak<Notify>,
-    /// Whether the next check wakes the streams even if the group is in service.
+    /// Whether the next check wakes the streams even if the group is in service. A rename or an outage sets the flag.
     must_notify: bool,
     /// The group's name at the last check.
     name: Option<String>,
@@ -84,13 +84,15 @@ impl OutageMonitor {
 
     /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
-        for check_number in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
+        for tick in (1..=NODE_CHECKS_PER_PERIOD).cycle() {
             sleep(OUTAGE_CHECK_PERIOD / NODE_CHECKS_PER_PERIOD).await;
             let Some(backend) = backend.upgrade() else {
                 return;
             };
-            // The groups are checked once a period, or at once if the node has just become unhealthy (`is_evicting`).
-            if !backend.is_evicting() && check_number < NODE_CHECKS_PER_PERIOD {
+            // The groups are checked at the end of each period, and at every tick while the node has just become unhealthy
+            // (`is_evicting`).
+            let is_end_of_period = tick == NODE_CHECKS_PER_PERIOD;
+            if !backend.is_evicting() && !is_end_of_period {
                 continue;
             }
             let mut state = this.state.lock();
@@ -129,6 +131,7 @@ impl Outage {
     pub fn look(&mut self, check_result: Result<(), BackendError>) -> Result<(), BackendError> {
         match check_result {
             Ok(()) => *self = Self::default(),
+            // `Elsewhere` reaches the client as UNAVAILABLE, so that it tries another node. `UnknownGroup` would be NOT_FOUND.
             Err(BackendError::UnknownGroup(group) | BackendError::Elsewhere(group)) => {
                 return Err(BackendError::Elsewhere(group));
             }

@@ -140,6 +140,7 @@ impl LocalRecords {
             && !self.contact().is_some_and(is_confirmed)
     }
 
+    /// Stores a contact with the directory's leader, unless a later one is already stored.
     pub(crate) fn record_contact(&self, contact: Contact) {
         let mut last_contact = self.contact.lock();
         if last_contact.is_none_or(|last| last.at <= contact.at) {
@@ -191,11 +192,12 @@ impl LocalRecords {
         }
     }
 
-    /// Makes the engine stop an outcast replica instead of deleting it. The directory then decides when it is deleted.
+    /// Makes the engine keep the data of an outcast replica: it stops the replica instead of deleting it. The directory then decides
+    /// when the replica is deleted.
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
         self.supervision.get_or_init(|| Arc::clone(supervision));
-        // This call tells the engine that a control plane manages its outcasts. The ids from `FIRST_DIRECTORY` upwards are those of
-        // directories.
+        // The engine keeps outcasts once it knows that the node has a control plane, which is the directory. This call tells it so,
+        // by naming the lowest group id that a directory can have.
         supervision.set_first_control_group(FIRST_DIRECTORY);
     }
 
@@ -319,8 +321,8 @@ impl LocalRecords {
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
-            // A tenant that is merely missing from this copy is not revoked. A failed lookup therefore counts only if this copy has
-            // the tenant's record, or if the tenant comes from another cluster's directory.
+            // A tenant that is merely missing from this copy is not revoked. A failed lookup therefore counts only if the tenant comes
+            // from another cluster's directory, or if this copy has the record of its original group, whose id is the tenant's id.
             let is_of_other_directory = self
                 .cluster()
                 .is_some_and(|own| own.directory_id != claim.directory_id);

@@ -7,7 +7,9 @@ use tonic::{Extensions, Status};
 use super::{Backend, Gate};
 
 impl<B: Backend> Gate<B> {
-    /// Returns the group that a health check refers to. A client with any role on the node may check any group.
+    /// Returns the group that an HTTP request for a *page* asks about. A page is one of the node's health or metrics endpoints.
+    ///
+    /// A client with any role on the node may ask about any group. Other clients are limited to the groups whose keys they may access.
     pub fn meant_by(
         &self,
         metadata: &MetadataMap,

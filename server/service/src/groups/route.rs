@@ -91,13 +91,13 @@ impl Routes {
     }
 }
 
-/// Returns the group name or id in the `group=` query parameter of a request for an HTTP page.
+/// Returns the group name or id in the `group=` query parameter of a plain HTTP request, such as one for a health endpoint.
 pub(crate) fn group_in_query(uri: &http::Uri) -> Option<&str> {
     let mut parts = uri.query()?.split('&');
     parts.find_map(|part| part.strip_prefix("group="))
 }
 
-/// Converts the `group=` query parameter to gRPC metadata, so that an HTTP page selects its group by the same rules as a call.
+/// Converts the `group=` query parameter to gRPC metadata, so that a plain HTTP request selects its group like a gRPC call.
 pub(crate) fn metadata_from_query<B>(request: &http::Request<B>) -> Result<MetadataMap, Status> {
     let mut metadata = MetadataMap::new();
     if let Some(group) = group_in_query(request.uri()) {
