@@ -217,14 +217,16 @@ impl LocalRecords {
         let mut changes = self.changes();
         // An enrolled node writes the file once at the start. Later writes follow a change, or a failed write.
         let mut is_saved = !self.is_enrolled();
+        let mut has_warned = false;
         while !is_saved || changes.changed().await.is_ok() {
             let started_at = Instant::now();
             let saved = Arc::clone(&self).save(None).await;
             // Only the first of several consecutive failures is logged.
-            if is_saved && let Err(error) = &saved {
+            if !has_warned && let Err(error) = &saved {
                 tracing::warn!(%error, "the copy of the directory's records is not saved");
             }
             is_saved = saved.is_ok();
+            has_warned = !is_saved;
             tokio::time::sleep(SAVE_PAUSE.max(20 * started_at.elapsed())).await;
         }
     }
