@@ -1,14 +1,14 @@
 //! The state of a replica that is joining or leaving its group. This file only stores it, and the parent module interprets it.
 //!
 //! A **joining** replica is new, and has not installed its first snapshot yet. Its node may have been a member before, and have
-//! forgotten entries that it acknowledged then. The replica therefore counts for no quorum until it has obtained a **barrier**: a
-//! commit index that a quorum has confirmed. It then votes only for candidates whose log reaches that index.
+//! forgotten entries that it acknowledged. The replica therefore counts for no quorum until it has a **barrier**: a commit index
+//! that a quorum has confirmed. It then votes only if the candidate's log and applied configuration both reach that index.
 //!
 //! A replica that may have lost votes or entries is **quarantined**. It never votes, and must leave the group and join again. It also
-//! obtains a barrier, by which it recognizes outdated reports of its removal.
+//! gets a barrier, and believes a report of its removal only if the sender has applied up to that index.
 //!
-//! A replica that is about to be deleted may hold the last copy of some data. It is then **stopped**, so that the node can **export**
-//! that data to a file first.
+//! A replica that is about to be deleted may hold the last copy of some data. It is then **stopped**, so that the node can first
+//! **export** that data to a file.
 
 use std::collections::BTreeSet;
 
@@ -46,10 +46,17 @@ struct Details {
 /// The state of a joining or quarantined replica.
 #[derive(Debug)]
 struct AwaitingMembership {
-    /// The barrier, or the state of the request for it.
+    /// The barrier, or the state of the request for it. A quarantined replica may have forgotten that it once left and rejoined.
+    /// Its barrier lies after any such rejoin, so a peer that has applied up to the barrier cannot be reporting that old removal.
     barrier: Barrier,
-    /// The highest index that a leader has reported to a joining replica, or `None` before the first message of a leader.
-    /// A peer that has applied less may not know yet that the replica was added.
+    /// The highest log index that a leader has sent to a joining replica: the commit index in an append, or the index assigned to a
+    /// forwarded proposal. A heartbeat counts as index zero, and `None` means that none of these messages has arrived.
+    ///
+    /// Three decisions use it:
+    ///
+    /// - The replica ignores a report of its removal from a peer that has applied less. That peer may not know of its addition yet.
+    /// - The replica's request to leave carries this index. The leader refuses it if the membership has changed at a later index.
+    /// - Any `Some` value shows that the group may already count the replica as a member (`may_count_as_member`).
     leader_reported_index: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,
@@ -66,7 +73,7 @@ pub(super) enum StopReason {
 }
 
 impl Lifecycle {
-    /// Whether the replica is a running member that neither requests a change nor knows of its removal.
+    /// Whether the replica is a member that has not stopped, has no pending request to join or leave, and has no removal notices.
     pub(in crate::raft) fn is_settled(&self) -> bool {
         self.is_member()
             && self.membership_goal().is_none()
@@ -110,10 +117,13 @@ impl Lifecycle {
         });
     }
 
-    /// Records an index that a leader has reported. Does nothing unless the replica is joining or quarantined.
+    /// Raises a joining replica's `leader_reported_index` to `index`. Does nothing for a member.
+    ///
+    /// A quarantined replica never gets here, because `on_message_in_quarantine` handles the leader's messages instead.
     pub(in crate::raft) fn record_leader_index_if_joining(&mut self, index: Index) {
         if let Some(awaiting) = self.awaiting_mut() {
-            awaiting.leader_reported_index = Some(index).max(awaiting.leader_reported_index);
+            let previous = awaiting.leader_reported_index.unwrap_or(Index::ZERO);
+            awaiting.leader_reported_index = Some(previous.max(index));
         }
     }
 

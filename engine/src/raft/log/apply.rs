@@ -3,7 +3,7 @@
 //! The log tracks two indexes: `applied <= applying`. Entries up to `applying` were handed to the apply stage, and entries up to
 //! `applied` were reported back as applied. In this file, the *state* is the state machine's data.
 //!
-//! No entries are handed out in four cases. The last two columns show which cases each of the two snapshot queries covers:
+//! No entries are handed out in four cases. The last two columns show whether the method of that name returns true:
 //!
 //! | Case | Field | `needs_snapshot` | `needs_or_restores_snapshot` |
 //! |---|---|---|---|
@@ -22,7 +22,7 @@ use crate::types::Index;
 
 impl RaftLog {
     /// Records that the state is lost, or that a new replica has none yet. Nothing is applied until a snapshot is restored. A restore
-    /// that is in progress no longer counts.
+    /// that is in progress is abandoned.
     pub(crate) fn mark_state_lost(&mut self) {
         self.restoring_snapshot = None;
         self.is_state_lost = true;
@@ -43,14 +43,15 @@ impl RaftLog {
     /// Records that the entry at `index` cannot be read. Only the highest such index is kept, and only for an entry that is still in
     /// the log. Returns whether that index has changed.
     pub fn on_unreadable(&mut self, index: Index) -> bool {
-        let has_changed = self.unreadable.max(self.compacted_index()) < index && index <= self.last;
+        let is_in_log = self.compacted_index() < index && index <= self.last;
+        let has_changed = is_in_log && index > self.unreadable;
         if has_changed {
             self.unreadable = index;
         }
         has_changed
     }
 
-    /// Returns the last entry that is known to be unreadable, or zero.
+    /// Returns the last entry that is known to be unreadable, or zero if there is none.
     pub fn unreadable(&self) -> Index {
         self.unreadable
     }
@@ -66,13 +67,14 @@ impl RaftLog {
         self.is_state_lost || self.applying < self.unreadable
     }
 
-    /// Returns the lowest index that a snapshot must have to replace the state. All later entries are in the log and readable.
+    /// Returns the index of the last entry that is compacted or unreadable. The log can supply only later entries, so a snapshot must
+    /// reach this index to replace the state.
     pub fn state_floor(&self) -> Index {
         self.compacted_index().max(self.unreadable)
     }
 
     /// Records that the state will be restored from the snapshot at `index`, and keeps the log. The replica must need a snapshot
-    /// (`needs_snapshot`), and the log must be able to continue from `index`.
+    /// (`needs_snapshot`), and `index` must lie between `state_floor` and the end of the log.
     ///
     /// The snapshot may be older than the applied index. The entries after it are then applied again.
     pub fn replace_state(&mut self, index: Index) {
@@ -107,7 +109,8 @@ impl RaftLog {
         let is_stale = match self.restoring_snapshot {
             // During a restore, only the report for the snapshot's index counts.
             Some(snapshot_index) => index != snapshot_index,
-            // While the state is lost, a report counts only if its index is within the range that is currently handed out.
+            // The state may be lost again between steps 2 and 3, which abandons the restore. The stale report is then recognized by
+            // its index, which lies outside the range that is handed out.
             None => self.is_state_lost && !(self.applied..=self.applying).contains(&index),
         };
         if is_stale {
@@ -121,11 +124,11 @@ impl RaftLog {
         );
         self.applied = index;
         self.restoring_snapshot = None;
-        // Forget the applied batches (kept as last index and size), and the applied configuration changes.
+        // Forget the batches and the configuration changes that are now applied.
         while self
             .apply_batches
             .front()
-            .is_some_and(|&(last, _)| last <= index)
+            .is_some_and(|&(last_in_batch, _bytes)| last_in_batch <= index)
         {
             self.apply_batches.pop_front();
         }

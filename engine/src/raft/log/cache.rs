@@ -50,26 +50,28 @@ impl Cache {
         self.bytes = self.blocks.iter().map(|block| block.bytes().len()).sum();
     }
 
-    /// Drops the first block if it ends at or before `end`. Returns whether a block was dropped.
-    pub fn drop_first(&mut self, end: Index) -> bool {
-        if self.blocks.front().is_none_or(|block| block.last() > end) {
+    /// Drops the first block if it ends at or before `up_to`. Returns whether a block was dropped.
+    pub fn drop_first(&mut self, up_to: Index) -> bool {
+        if self.blocks.front().is_none_or(|block| block.last() > up_to) {
             return false;
         }
-        let first = self.blocks.pop_front();
-        self.bytes -= first.map_or(0, |block| block.bytes().len());
+        let dropped = self.blocks.pop_front();
+        self.bytes -= dropped.map_or(0, |block| block.bytes().len());
         true
     }
 
-    /// Returns the entries from `first` to `last`, inclusive, as far as they fit into `max_bytes`. The first block may exceed it.
+    /// Returns the entries from `first` to `last`, inclusive, as far as they fit into `max_bytes`. One block is returned even if
+    /// it is larger.
     pub fn read(&self, first: Index, last: Index, max_bytes: usize) -> Vec<Block> {
         let start = self.blocks.partition_point(|block| block.last() < first);
         cut(self.blocks.iter().skip(start), first, last, max_bytes)
     }
 }
 
-/// Returns the entries from `first` to `last`, inclusive. `blocks` must be consecutive, and none of them may end before `first`.
+/// Returns the parts of `blocks` that hold the entries from `first` to `last`, inclusive. The blocks must be consecutive, and none of
+/// them may end before `first`.
 ///
-/// The result always has the first block, even if it exceeds `max_bytes`. More are added while the total fits into `max_bytes`.
+/// The result always has the first part, even if it exceeds `max_bytes`. More are added while the total fits into `max_bytes`.
 pub fn cut<'a>(
     blocks: impl IntoIterator<Item = &'a Block>,
     first: Index,
@@ -98,10 +100,10 @@ pub(super) fn push_block(blocks: &mut Vec<Block>, block: Block) {
     }
 }
 
-/// Returns the entries before `from`.
+/// Returns the parts of `blocks` that hold the entries before `end`.
 pub(super) fn blocks_before<'a>(
     blocks: impl IntoIterator<Item = &'a Block>,
-    from: Index,
+    end: Index,
 ) -> Vec<Block> {
-    cut(blocks, Index::ZERO, from.prev(), usize::MAX)
+    cut(blocks, Index::ZERO, end.prev(), usize::MAX)
 }

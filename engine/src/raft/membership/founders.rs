@@ -25,7 +25,8 @@ use crate::types::NodeId;
 /// One common member would prove nothing, because every call lists the node that receives it.
 const MIN_COMMON_MEMBERS: usize = 2;
 
-/// The record of the founders. Its `digests` are `None` if an earlier release has created the group or rewritten its membership.
+/// The record of the founders. Its `digests` are `None` if the founders are unknown, because an earlier release has
+/// created the group or rewritten its membership.
 ///
 /// One replica may have the digests while another lacks them, and their memberships must still be equal. All values of this type
 /// therefore compare as equal.
@@ -85,12 +86,9 @@ impl Digests {
     fn of(members: &BTreeMap<NodeId, Member>) -> Self {
         let (mut roles, mut with_addresses) = (BytesMut::new(), BytesMut::new());
         for (&id, member) in members {
-            // A blank address keeps the real one out of `roles`.
-            put_member(
-                &mut roles,
-                id,
-                &member_without_port(member.role, String::new()),
-            );
+            // `put_member` always encodes an address. `roles` must not depend on the real one, so it gets an empty host and port 0.
+            let without_address = member_without_port(member.role, String::new());
+            put_member(&mut roles, id, &without_address);
             put_member(&mut with_addresses, id, member);
         }
         Self {
@@ -117,10 +115,10 @@ impl Membership {
         self.formats.founders.digests = other.formats.founders.digests.or(own);
     }
 
-    /// Whether the founders are known, and differ from `call`, the membership that a `Bootstrap` call lists.
-    pub(in crate::raft) fn founders_differ_from(&self, call: &Self) -> bool {
+    /// Whether this membership knows its founders, and they differ from the present members of `other` in an id, role or address.
+    pub(in crate::raft) fn founders_differ_from(&self, other: &Self) -> bool {
         let founders = self.formats.founders.digests;
-        founders.is_some_and(|founders| founders != Digests::of(&call.members))
+        founders.is_some_and(|founders| founders != Digests::of(&other.members))
     }
 
     /// Whether both memberships know their founders, and have the same ones.
@@ -129,19 +127,20 @@ impl Membership {
         own.is_some() && own == other.formats.founders.digests
     }
 
-    /// Whether a `Bootstrap` with the membership `call` repeats the one that created this group, and so needs no change.
+    /// Whether a `Bootstrap` with the membership `call` needs no change, because it lists the present members or repeats the call
+    /// that created this group.
     pub(crate) fn is_repeated_by(&self, call: &Self) -> bool {
         if self.members == call.members {
             return true;
         }
         let requested = Digests::of(&call.members);
         // `common` has a pair of records for each node that is both in the call and in the present membership.
-        let pairs = call.members.iter();
-        let mut common = pairs.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
+        let listed = call.members.iter();
+        let mut common = listed.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
         match self.formats.founders.digests {
             Some(founders) if founders == requested => true,
-            // The ids and roles are the original ones, but an address differs. The call may list addresses that were corrected
-            // since, so it must match the present addresses.
+            // The call differs from the original one. It is still a repetition if it has the founders' ids and roles, and lists the
+            // present address of each founder that is still a member. Those addresses may have been corrected since.
             Some(founders) => {
                 founders.roles == requested.roles
                     && common.all(|(in_call, present)| in_call.address == present.address)
@@ -149,6 +148,7 @@ impl Membership {
             // The founders are unknown. A call with the present ids and roles, but other addresses, is no repetition: it asks to
             // correct those addresses.
             None if Digests::of(&self.members).roles == requested.roles => false,
+            // Any other call is judged by the number of its members that are still in the group.
             None => common.count() >= call.members.len().min(MIN_COMMON_MEMBERS),
         }
     }
