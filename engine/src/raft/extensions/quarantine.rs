@@ -75,7 +75,7 @@ impl Group {
         // The barrier is not known yet. The nonce identifies the responses to this replica's requests for it.
         let nonce = self.rng.random();
         let barrier = Barrier::new(nonce, /* entry */ None);
-        self.lifecycle.await_membership(barrier, Some(quarantine));
+        self.lifecycle.await_membership(barrier, Some(quarantine)); // The quarantine begins here.
         // The replica's own membership may be outdated, so its requests also go to the members that the leader has reported.
         self.add_contacts(reported.configuration().all());
         self.learn_addresses(reported);
@@ -155,11 +155,12 @@ impl Group {
         let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
         let round = quarantine.rounds;
         quarantine.rounds += 1;
-        let is_proposal_round = round.is_multiple_of(ROUNDS_PER_PROPOSAL);
-        let precedes_proposal_round = (round + 1).is_multiple_of(ROUNDS_PER_PROPOSAL);
+        // Each round has a proposal until the first notice arrives. Only the periodic proposals remain after that.
+        let is_periodic_proposal_due = round.is_multiple_of(ROUNDS_PER_PROPOSAL);
+        let is_periodic_proposal_next = (round + 1).is_multiple_of(ROUNDS_PER_PROPOSAL);
         let notices = self.lifecycle.removal_notices();
         let has_notices = notices.is_some_and(RemovalNotices::has_senders);
-        if is_proposal_round || !has_notices {
+        if is_periodic_proposal_due || !has_notices {
             let remove = vec![Change::Remove(self.node)];
             // The leader refuses the proposal if the membership has changed after the `expected` index. Otherwise:
             // 1. A copy of the proposal is delayed in the network.
@@ -172,8 +173,9 @@ impl Group {
             // The barrier's nonce also serves as the proposal's request id.
             self.forward_conf_change(to, /* request */ nonce, change);
         }
-        if precedes_proposal_round {
-            // The responses raise `highest_barrier_index`. The next proposal needs that if the membership has changed meanwhile.
+        if is_periodic_proposal_next {
+            // The replica has its barrier, and asks again only to raise `highest_barrier_index`. The leader would otherwise refuse all
+            // further proposals once the membership has changed.
             self.request_barrier(peers.clone());
         }
         for peer in peers {

@@ -12,7 +12,7 @@
 //! is the public form ([`Message`]) of the internal `Rpc::Quiesce` ([`Rpc`]).
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
-//! depends on quiescence. Lease reads need heartbeats, so they disable it.
+//! depends on quiescence. A leader that uses read leases never quiesces, because heartbeats renew its lease.
 //!
 //! # When the leader dies
 //!
@@ -40,16 +40,6 @@
 //!
 //! A `WakeUp` is not repeated, because it cannot be lost unnoticed. The transport's queue and the receiver's inbox both accept it even
 //! when they are full. It therefore arrives after the last `Quiesce`, unless the connection closes, which also wakes the follower.
-//!
-//! # Unreachable peers
-//!
-//! A leader sees each peer in one of three states:
-//!
-//! | The peer | `is_cut_off` | `is_disconnected` |
-//! |---|---|---|
-//! | Is reachable. | No | No |
-//! | May have missed a message, for example because its connection closed. | Yes | Yes |
-//! | Has connected again since, but has not responded yet. | Yes | No |
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -121,8 +111,11 @@ impl Group {
 
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn needs_ticks(&self) -> bool {
+        // This timer measures a promise not to vote, which only read leases need. It also runs without leases, however, for the first
+        // election timeout after a restart.
+        let is_promise_timer_running = self.election.promise_elapsed < self.limits.election_ticks;
         !self.writes.pending.is_empty()
-            || self.election.promise_elapsed < self.limits.election_ticks // a read lease may still forbid a vote
+            || is_promise_timer_running
             || self.lifecycle.membership_goal().is_some() // a request to join or leave is pending
             || self.must_announce_format() // the group has not recorded which version of commands this node supports
             || self.report_of_other_incarnation().is_some() // a peer reports that the group knows this node with another disk
@@ -244,19 +237,24 @@ impl Group {
         for (_, peer) in &mut leader.peers {
             peer.recent_active = false; // Each peer must respond again after the quiescence.
         }
-        let peers = leader.peers.iter().filter(|(_, peer)| !peer.is_cut_off());
-        let peers: Vec<NodeId> = peers.map(|(&id, _)| id).collect();
-        self.election.elapsed = 0;
+        let reachable = leader.peers.iter().filter(|(_, peer)| !peer.is_cut_off());
+        let reachable: Vec<NodeId> = reachable.map(|(&id, _)| id).collect();
+        self.election.elapsed = 0; // On a leader, this counter times the next quorum check.
         // The leader wakes after three quarters of the period, so that it wakes first even if a follower's clock is faster.
         self.quiescence.remaining_ticks = ticks - ticks / 4;
-        for to in peers {
+        for to in reachable {
             self.send(to, Rpc::Quiesce { commit, ticks });
         }
         true
     }
 
-    /// Whether this leader may quiesce. It must have no pending work, and a quorum must be up to date. Each remaining peer must be
-    /// a disconnected voter that may lead, because only such a peer sends a pre-vote when it returns.
+    /// Whether this leader may quiesce. It must have no pending work, a quorum must be up to date, and each peer must allow it:
+    ///
+    /// | The peer | It allows quiescence |
+    /// |---|---|
+    /// | Is reachable. | If it is up to date. |
+    /// | Is disconnected: it may have missed a message, as when its connection closes. | If it is a voter that may lead. |
+    /// | Has connected again, but has not responded yet. | No. The heartbeats continue until it responds. |
     fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -280,12 +278,13 @@ impl Group {
         }
         // An up-to-date peer has the whole log, is reachable, and has responded to a heartbeat sent after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
+            let is_reachable = !peer.is_cut_off();
             peer.is_active_with_whole_log(last)
                 && leader.reads.has_heartbeat_response_after_activity(id)
-                && !peer.is_cut_off()
+                && is_reachable
         };
-        // A disconnected voter wakes the group with a pre-vote when it returns. The voter may also be up, and only have missed a
-        // message. The leader therefore first sends it heartbeats for an election timeout.
+        // A disconnected peer must wake the group when it returns, and only a voter that may lead does so, with its pre-vote.
+        // The peer may also be up, and only have missed a message. The leader therefore first sends heartbeats for an election timeout.
         let has_waited_for_peers = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let may_stay_absent = |id, peer: &Progress| {
             has_waited_for_peers && peer.is_disconnected() && self.configuration.may_lead(id)
@@ -391,10 +390,13 @@ impl Group {
         if self.is_quiesced() || !may_campaign_early {
             return;
         }
-        // The election timer restarts with this replica's delay in the failover order. The replica may already have timed out and sent
-        // a pre-vote since it woke. It still takes its turn, because the other voters ignored that pre-vote while they had a leader.
         self.quiescence.leader = None;
-        self.election.is_leader_down = self.leader.is_some(); // A replica that has timed out has already forgotten its leader.
+        // The silent leader now counts as down, as after a `PeerDown`. A replica whose election timer has expired since it woke has
+        // already forgotten that leader, so it has none to mark.
+        let still_follows_silent_leader = self.leader.is_some();
+        self.election.is_leader_down = still_follows_silent_leader;
+        // The election timer restarts with this replica's delay in the failover order. A replica that has already sent a pre-vote takes
+        // its turn too, because the other voters ignored that pre-vote while they had a leader.
         self.election.elapsed = 0;
         self.election.timeout = self.failover_delay_ticks(leader);
         if is_peer_campaigning {

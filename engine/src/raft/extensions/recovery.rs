@@ -138,7 +138,8 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        // A replica also lacks the state if the group has recorded another incarnation (data directory id) for its node, as after a wipe.
+        // A replica lacks the state while it joins or cannot apply entries. It also lacks the state after a disk wipe, which shows as
+        // another incarnation (data directory id) that the group has recorded for its node.
         if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
@@ -211,7 +212,7 @@ impl Group {
 
     /// Enters the recovery's term and requests the votes, after all survivors have granted the pre-vote.
     ///
-    /// The term advances only after the pre-vote. Otherwise:
+    /// This replica's own vote is counted later, when it is durable. The term advances only after the pre-vote. Otherwise:
     ///
     /// 1. A recovery on replica A fails, and A keeps the high term.
     /// 2. A second recovery, on replica B, excludes A.
@@ -294,9 +295,9 @@ impl Group {
             return false;
         };
         let timeout_ticks = u64::from(SURVIVOR_TIMEOUTS * self.limits.election_ticks);
-        // `leader.ticks` counts from the election. `since` is `None`, and no peer is silent, until the timeout has passed once.
-        let since = leader.ticks.checked_sub(timeout_ticks);
-        let is_silent = |peer: &Progress| since.is_some_and(|since| !peer.is_heard_since(since));
+        // `leader.ticks` counts from the election, so no peer is silent until the leader has led for the whole timeout.
+        let timeout_ago = leader.ticks.checked_sub(timeout_ticks);
+        let is_silent = |peer: &Progress| timeout_ago.is_some_and(|at| !peer.is_heard_since(at));
         let Some((node, _)) = self.progress().find(|(_, peer)| is_silent(peer)) else {
             return false;
         };
@@ -363,7 +364,7 @@ impl Group {
     /// 2. The leader crashes.
     /// 3. The other survivors elect a leader, which appends another entry at that index.
     ///
-    /// After a restart, nothing new is committed until the log has been scanned for configuration changes.
+    /// After a restart, that change is unknown until the stored entries have been scanned. Nothing new is committed meanwhile.
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,

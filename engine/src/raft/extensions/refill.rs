@@ -71,8 +71,9 @@ impl Group {
     /// index, which shows that the state is lost.
     pub(crate) fn discard_witness_entries(&mut self, added_at: Index) {
         // Only applied entries can be compacted. A witness does nothing with the queued entries, so they can count as applied at once.
-        let last_skipped = added_at.min(self.log.applying());
-        self.log.on_applied(last_skipped.max(self.log.applied()));
+        let last_queued_as_witness = added_at.min(self.log.applying());
+        let applied = last_queued_as_witness.max(self.log.applied()); // The applied index never decreases.
+        self.log.on_applied(applied);
         self.on_compact(added_at);
     }
 
@@ -133,13 +134,13 @@ impl Group {
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
         let lacks_state_now = self.is_witness_or_needs_snapshot();
         let lacks_state_now_or_soon = lacks_state_now || will_be_witness;
-        // Whether this replica is the only voter in `next` that may lead, which excludes witnesses.
-        let is_only_data_voter = |next: &Configuration| {
+        // A voter may lead unless it is a witness, so `may_lead` selects the voters with data.
+        let no_other_voter_has_data = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
         // No change can remove another voter with the state if the present configuration has none.
-        if !lacks_state_now_or_soon || is_only_data_voter(&self.configuration) {
+        if !lacks_state_now_or_soon || no_other_voter_has_data(&self.configuration) {
             return false;
         }
         let is_uncommitted_up_to_last = |index: Index| self.log.commit() < index && index <= last;
@@ -150,8 +151,8 @@ impl Group {
             return self.must_scan_before_acknowledging()
                 || known_changes.any(|(index, _)| is_uncommitted_up_to_last(*index));
         }
-        (self.logged_configurations())
-            .any(|(index, next)| is_uncommitted_up_to_last(index) && is_only_data_voter(&next))
+        self.logged_configurations()
+            .any(|(index, next)| is_uncommitted_up_to_last(index) && no_other_voter_has_data(&next))
     }
 
     /// Whether the replica lacks the state, and has not yet scanned the uncommitted entries from before its restart. One of them may
@@ -209,26 +210,27 @@ impl Group {
         // A halted follower ignores a transfer, and the leader does not know which followers have halted. `rotation` grows with time,
         // so that followers with equal logs are tried in turn.
         let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
-        let since = (leader.ticks).saturating_sub(self.limits.election_ticks.into());
+        let election_ticks = u64::from(self.limits.election_ticks);
+        let one_timeout_ago = leader.ticks.saturating_sub(election_ticks);
         // The transferee must have responded within the last election timeout, and must not wait for a snapshot itself.
         // The result is the id and the match index of the most up-to-date such follower.
         let best_transferee = self.best_transferee(rotation, |peer| {
-            peer.is_heard_since(since) && peer.state_missing.is_none()
+            peer.is_heard_since(one_timeout_ago) && peer.state_missing.is_none()
         });
-        // A leader with an unreadable entry that is not queued yet steps down if it cannot transfer. Queued entries were read already.
-        let has_unreadable_unqueued = self.log.applying() < self.log.unreadable();
+        // A leader with an unreadable entry must transfer or step down, unless it has read and queued that entry earlier.
+        let must_stop_leading = self.log.applying() < self.log.unreadable();
         // A transfer counts as ignored if `TimeoutNow` was sent, the peer has the whole log, and this replica still leads. A peer
         // ignores it after halting, or after applying a change that takes its vote away. Only an election helps then.
         let has_ignored_transfer = |matched| leader.timeout_now_sent && matched == self.log.last();
         match best_transferee {
-            Some((_, matched)) if has_unreadable_unqueued && has_ignored_transfer(matched) => {
+            Some((_, matched)) if must_stop_leading && has_ignored_transfer(matched) => {
                 self.become_follower(self.hard_state.term, None);
             }
             // The transferee must already have the unreadable entries, because this leader cannot send them.
             Some((transferee, matched)) if matched >= self.log.unreadable() => {
                 self.on_transfer(transferee);
             }
-            _ if has_unreadable_unqueued => self.become_follower(self.hard_state.term, None),
+            _ if must_stop_leading => self.become_follower(self.hard_state.term, None),
             _ => {} // The replica keeps leading, and tries again later.
         }
     }

@@ -129,8 +129,8 @@ impl Group {
             && self.election.leaderless_ticks.is_multiple_of(period);
         // A new replica that waits to be added does not ask. A learner that waits for its promotion has its snapshot, and does ask:
         // it may lack only the commit index, and be the only possible leader.
-        let awaits_addition = self.is_joining() && self.is_join_pending();
-        let is_exempt = self.is_quarantined() || awaits_addition; // `quarantine.rs` sends the requests of a quarantined replica.
+        let is_new_replica = self.is_joining() && self.is_join_pending();
+        let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
         // A replica also asks periodically while the group has not recorded its incarnation.
         let is_incarnation_check_due = self.tick_incarnation_check();
         if is_exempt || !(is_period_over || is_incarnation_check_due) {
@@ -222,8 +222,9 @@ impl Group {
             return;
         }
         // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
-        // log has been scanned. The scan needs all unapplied entries, and `unreadable()` is the last entry that cannot be read, or zero.
-        let can_scan = self.log.unreadable() <= self.log.applied();
+        // log has been scanned. The scan is possible only if all unapplied entries are readable.
+        let last_unreadable = self.log.unreadable(); // zero for none
+        let can_scan = last_unreadable <= self.log.applied();
         let needs_log_scan = can_scan && self.log.has_unscanned_entries();
         self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
         let last_change = if can_scan {
@@ -265,16 +266,17 @@ impl Group {
         let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
         let reports_other_incarnation =
             membership.has_other_incarnation(self.node, self.incarnation);
+        // A membership that lists this node with another incarnation means another replica, and so lacks this one too.
         let lacks_this_replica =
             is_valid && (reports_other_incarnation || !configuration.contains(self.node));
-        // A new, empty replica can learn from this report that the group has recorded an earlier incarnation of its node. The report
-        // then concerns that incarnation, so the next two exceptions do not apply.
+        // A joining replica normally ignores a report in the two cases below, because its addition may still come. It accepts the
+        // report, however, if that is its first evidence that the group has recorded an earlier incarnation of its node.
         let reveals_old_incarnation =
             reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
-        // A replica that waits to be added expects to be missing from the membership.
+        // Case 1: A replica that waits to be added expects to be missing from the membership.
         let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
-        // A sender that has applied less than a leader has reported may not know of this replica's addition yet.
+        // Case 2: A sender that has applied less than a leader has reported may not know of this replica's addition yet.
         // `leader_reported_index` is `None` before the first message of a leader. No sender is behind then.
         let sender_is_behind = self.is_joining()
             && !reveals_old_incarnation
@@ -317,9 +319,10 @@ impl Group {
         let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
         if is_log_empty || has_lost_term {
             // Only a quarantined replica may still have data, in its state machine. That data is at risk if a quorum recovery lies
-            // between the replica's term and that of the notices. Term zero means that the replica has no term to compare.
+            // between the replica's term and that of the notices.
+            let has_term_to_compare = self.term() > Term::ZERO;
             return self.is_quarantined()
-                && self.term() > Term::ZERO
+                && has_term_to_compare
                 && recovery_count(notices.term) != recovery_count(self.term());
         }
         let leaves_on_own_initiative =

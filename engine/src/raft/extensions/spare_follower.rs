@@ -3,7 +3,7 @@
 //! The transport may delay such a message by some milliseconds, so that several share a network frame and an fsync.
 //!
 //! A leader of three voters needs only one follower for a quorum. That is the **needed** follower, and the other one is **spare**.
-//! Only messages to the spare follower are delayed.
+//! The leader delays only its messages to the spare follower. A follower may delay its acknowledgement of committed entries.
 //!
 //! The needed follower is normally the one that was faster most recently. The two swap roles if the spare follower responds first
 //! despite its delay.
@@ -32,15 +32,15 @@ impl Group {
             return None;
         };
         let (configuration, commit) = (&self.configuration, self.log.commit());
-        // `pending_conf_change` is an upper bound for the index of any unapplied configuration change.
-        let has_committed_beyond_changes = leader.pending_conf_change < commit;
+        // No unapplied configuration change has an index above `pending_conf_change`.
+        let are_conf_changes_committed = leader.pending_conf_change < commit;
         // One follower is enough only among three voters with data, while no transfer or configuration change is in progress.
         // The quorum is then the leader and that follower, so the leader's own disk must not lag behind the commit index.
         let may_have_spare = configuration.voters.len() == 3
             && configuration.outgoing.is_empty()
             && configuration.witnesses.is_empty()
             && leader.transferee.is_none()
-            && has_committed_beyond_changes
+            && are_conf_changes_committed
             && self.log.durable() >= commit;
         if !may_have_spare {
             return None;
@@ -87,7 +87,7 @@ impl Group {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
             // Linearizable reads wait for a quorum's responses to a heartbeat, and the needed follower's response completes that quorum.
-            // The spare follower's heartbeat is delayed only while such reads wait.
+            // The reads therefore do not wait for the spare follower's copy, which may be delayed. Any other heartbeat is sent at once.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }
