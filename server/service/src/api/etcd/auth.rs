@@ -85,14 +85,14 @@ impl<B: Backend> AuthService<B> {
         // The permission check must see the latest rules.
         self.gate.barrier(group, LINEARIZABLE).await?;
         self.gate.check(group, &credentials, Need::Root).await?;
-        // Only a node that replaces an etcd member has a setting for the hash cost. Zero selects the default cost.
-        let hash_cost = self
+        // Only a node that replaces an etcd member has a setting for bcrypt's work factor. Zero selects the default.
+        let bcrypt_cost = self
             .gate
             .mode()
             .member()
             .map_or(0, |member| member.password_cost);
         let hash = move |_: &KvMachine| {
-            Ok(password::hash_with_cost(&password, hash_cost).map_err(Refusal::Auth)?)
+            Ok(password::hash_with_cost(&password, bcrypt_cost).map_err(Refusal::Auth)?)
         };
         self.run_hashing(group, hash).await
     }
@@ -136,10 +136,11 @@ impl<B: Backend> AuthService<B> {
 #[tonic::async_trait]
 impl<B: Backend> Auth for AuthService<B> {
     async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Reply<AuthEnableResponse> {
+        // The members sign and verify tokens with this key. It is chosen before the proposal, so that all replicas get the same one.
         let token_key = rand::random::<[u8; 32]>().to_vec();
         let enabling = AuthEnabling {
             token_key,
-            replaces_blank_key: false,
+            replaces_blank_key: false, // true would only replace a restored group's key, without enabling authentication
         };
         self.propose_change(request, |_| Change::Enable(enabling))
             .await
@@ -257,7 +258,8 @@ impl<B: Backend> Auth for AuthService<B> {
         let user = request.get_mut();
         let password = std::mem::take(&mut user.password);
         if password.is_empty() {
-            let checked = password::check(&user.hashed_password); // a hash supplied by the client, as in etcd
+            // As in etcd, the client may send a hash instead of a password. `check` validates the hash's encoding, length and cost.
+            let checked = password::check(&user.hashed_password);
             checked.map_err(|refusal| refused(Refusal::Auth(refusal)))?;
         } else {
             request.get_mut().hashed_password = self.hash_new_password(&request, password).await?;

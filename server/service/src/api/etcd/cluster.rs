@@ -41,6 +41,7 @@ use crate::groups::gate::Gate;
 use crate::groups::route::{Authority, DedicatedPort, host_of};
 use crate::operations::{OnRefusal, Operations, is_unstarted, url_exists};
 
+/// etcd's error for a learner that is behind. etcd's clients recognize this text, and retry until the learner has caught up.
 const NOT_IN_SYNC: &str =
     "etcdserver: can only promote a learner member which is in sync with leader";
 
@@ -83,7 +84,7 @@ impl<B: Backend> ClusterService<B> {
         request: &Request<T>,
         authority: Option<&str>,
     ) -> Result<GroupSelection, Status> {
-        // The request has arrived on a port that serves only one group.
+        // A dedicated port serves only one group.
         if let Some(DedicatedPort(group)) = request.extensions().get() {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));
@@ -92,17 +93,17 @@ impl<B: Backend> ClusterService<B> {
         if self.gate.mode().sole_group().is_some() {
             return Ok(GroupSelection::Explicit);
         }
-        // `in_host` returns the group that a host name of the form `GROUP.DOMAIN` selects. `routes.own` is this node's host name.
+        // `in_host` returns the group that a host name of the form `GROUP.DOMAIN` selects.
         let routes = self.gate.backend().routes();
         if let Some(authority) = authority
             && routes.in_host(authority)?.is_some()
             && let Some((label, domain)) = host_of(authority).split_once('.')
         {
             let domain = domain.trim_end_matches('.');
+            let is_own_host_name = domain.eq_ignore_ascii_case(&routes.own);
             return Ok(GroupSelection::Host {
                 label: label.to_owned(),
-                shared_domain: (!domain.eq_ignore_ascii_case(&routes.own))
-                    .then(|| domain.to_owned()),
+                shared_domain: (!is_own_host_name).then(|| domain.to_owned()),
             });
         }
         if request.metadata().contains_key(GROUP_METADATA)
@@ -182,11 +183,11 @@ impl<B: Backend> ClusterService<B> {
         }
         // The scheme is `https` if this node has a certificate for peers. In etcd mode with configured peer listeners, at
         // least one listener must also use TLS.
-        let ports = etcd_settings
+        let configured_ports = etcd_settings
             .map(|etcd_settings| &etcd_settings.peer_ports)
             .filter(|ports| !ports.listeners.is_empty());
         let has_tls = self.operations.node.transport.certificate().is_some()
-            && ports.is_none_or(PeerPorts::has_tls);
+            && configured_ports.is_none_or(PeerPorts::has_tls);
         vec![socket::url(stored, has_tls)]
     }
 
@@ -258,8 +259,8 @@ impl<B: Backend> ClusterService<B> {
         Ok(())
     }
 
-    /// Refuses to promote a voter or an unstarted member. The error texts are etcd's, because etcd's clients recognize `NOT_IN_SYNC`,
-    /// and retry until the learner has caught up.
+    /// Refuses to promote a voter or an unstarted member. The error texts are etcd's. A future voter is refused like a voter, because
+    /// clients already see it as one.
     fn check_promotable(&self, group: GroupId, node: NodeId) -> Result<(), Status> {
         let membership = self.membership(group)?;
         let is_voter = role_of(&membership, node) == Some(MemberRole::Voter);
@@ -330,14 +331,13 @@ impl<B: Backend> Cluster for ClusterService<B> {
         let origin = self.origin(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         let member = self.member_node_id(group, request.into_inner().id)?;
-        // The last voter cannot be removed.
-        if self
+        let is_last_voter = self
             .gate
             .backend()
             .voters(group)
             .into_iter()
-            .eq([u64::from(member.get())])
-        {
+            .eq([u64::from(member.get())]);
+        if is_last_voter {
             return Err(Status::unknown(
                 "etcdserver: re-configuration failed due to not enough started members",
             ));

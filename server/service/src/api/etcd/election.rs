@@ -89,7 +89,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let (name, entry) = entry_of(leader)?;
         let queue = WaitQueue::new(gate, group, credentials, &name);
         let header = queue.set_value(&entry, value).await?;
-        // etcd returns this error both if another candidate leads and if there is no leader.
+        // The header is `None` if the caller's entry no longer exists. etcd returns this error whether or not another candidate leads.
         let header = Some(header.ok_or_else(|| Status::unknown("election: not leader"))?);
         Ok(Response::new(ProclaimResponse { header }))
     }
@@ -133,11 +133,13 @@ async fn observe<B: Backend>(
     let group = binding.group;
     // This channel signals each new revision of the group.
     let mut revisions = gate.backend().machine().news(group);
+    // The modification revision of the last leader key that was sent. No key has revision 0, so the first leader is always sent.
     let mut last_sent_revision = 0;
     loop {
+        // The read below covers all revisions so far, so only a later revision needs to wake the loop.
         revisions.mark_unchanged();
         let (header, first_entry) = queue.first().await?;
-        binding.check()?;
+        binding.check()?; // the group may have lost its name during the read
         // The wait below needs the leader's key and modification revision. The key is copied, because the original would keep the
         // value's buffer alive too.
         let leader_version = first_entry

@@ -63,7 +63,7 @@ impl<B: Backend> KvService<B> {
     ) -> Result<MessageStream<RangeStreamResponse>, Status> {
         let (service, group, credentials) = self.enter(&request)?;
         let request = request.into_inner();
-        // A range in key order is read part by part. Any other order needs the whole result first.
+        // A range in ascending key order, without filters, is read part by part. Any other result is read whole, and then split.
         if is_in_key_order(&request) {
             // A first read only counts the keys. Its response has the header and the count, and later becomes the final part.
             let count_request = RangeRequest {
@@ -223,8 +223,8 @@ impl<B: Backend> KvService<B> {
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
-        // `stamp` marks stages of the request's trace as ended. Every trace has the stages of a write, so a read records `Log` and
-        // `Apply` with zero duration. Its wait for the barrier counts as `Peers`.
+        // Every trace has the stages of a write, and `stamp` ends the given stages now. A read thus records its wait for the barrier
+        // as `Peers`, and spends no time in `Log` and `Apply`.
         permit.stamp(&[Stage::Admission, Stage::Log]);
         let read_index = self.gate.barrier(group, is_serializable).await?;
         permit.stamp(&[Stage::Peers, Stage::Apply]);
@@ -242,7 +242,8 @@ impl<B: Backend> KvService<B> {
         request: command::Request,
     ) -> Reply<A> {
         let has_small_response = matches!(&request, command::Request::Put(put) if !put.prev_kv);
-        // The memory budget is checked before the proposal, because the write cannot be undone afterwards.
+        // Other responses can be large. `check_reserve` fails if the budget has no room for such a response. The check precedes
+        // the proposal, because the write cannot be undone afterwards.
         if !has_small_response {
             self.gate.answers().check_reserve(group)?;
         }
@@ -255,7 +256,7 @@ impl<B: Backend> KvService<B> {
 
     /// Serves a read-only transaction without the log. Like a range, it works on a full disk, and without a quorum if serializable.
     ///
-    /// Returns `None` if the revision was compacted during the read. The transaction must then go through the log.
+    /// Returns `None` if a compaction or a snapshot has interfered with the read. The transaction must then go through the log.
     async fn read_only_txn(
         &self,
         group: GroupId,
@@ -270,8 +271,8 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // Refuse a transaction that would visit too many keys. `reach_of_consulted` lists the key ranges of a read-only transaction,
-        // and `work` fails if they are too large.
+        // Refuse a transaction that would visit too many keys. `reach_of_consulted` lists the transaction's key ranges, or returns
+        // `None` if the transaction is cheap. `work` fails if the ranges are too large.
         if let Some(key_ranges) = self
             .gate
             .backend()
@@ -366,6 +367,7 @@ impl<B: Backend> Kv for KvService<B> {
         let read =
             |is_serializable| service.read_only_txn(group, &credentials, &request, is_serializable);
         // `Consultation::of` returns the consistency that a read-only transaction needs, and `None` for one that writes.
+        // A transaction that writes, or for which `read_only_txn` returns `None`, goes through the log below.
         if let Some(consistency) = Consultation::of(&request)
             && let Some(response) =
                 with_linearizable_retry(consistency == Consultation::Serializable, read).await?

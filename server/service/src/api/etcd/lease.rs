@@ -68,6 +68,7 @@ impl<B: Backend> Lease for LeaseService<B> {
         let mut request = request.into_inner();
         check_lease(&request).map_err(refused)?;
         request.ttl = request.ttl.max(MIN_SECONDS);
+        // An id of 0 lets the node choose the id.
         if request.id == 0 {
             request.id = rand::random_range(1..i64::MAX);
         }
@@ -97,7 +98,8 @@ impl<B: Backend> Lease for LeaseService<B> {
         let (group, binding) = (binding.group, Arc::new(binding));
         let caller = Arc::new((binding.gate.clone(), credentials));
         let caller_to_charge = Arc::clone(&caller);
-        // Each keep-alive request counts against the group's rate limit.
+        // Keep-alive requests count against the group's rate limit. `rate_limited` calls the closure once for each batch of requests,
+        // so a batch costs one unit.
         let requests = rate_limited(request.into_inner(), move || {
             let caller_to_charge = Arc::clone(&caller_to_charge);
             async move {
@@ -114,6 +116,7 @@ impl<B: Backend> Lease for LeaseService<B> {
                 let (gate, credentials) = &*caller;
                 binding.check()?;
                 let renewed = gate.propose(group, credentials, request).await;
+                // The group may have lost its name during the proposal. That error takes precedence over the renewal's result.
                 binding.check().and(renewed)
             }
         };
@@ -138,25 +141,33 @@ impl<B: Backend> Lease for LeaseService<B> {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Reply<LeaseTimeToLiveResponse> {
         let (gate, group, credentials) = self.gate.enter(&request)?;
-        let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
+        let LeaseTimeToLiveRequest {
+            id,
+            keys: wants_keys,
+        } = request.into_inner();
         // Wait until this replica has applied all committed entries.
         let read_index = gate.barrier(group, LINEARIZABLE).await?;
         // Listing the keys needs the permission to read them. Any authenticated ("known") user may read the TTL.
-        let permission = if keys { Need::Lease(id) } else { Need::Known };
+        let permission = if wants_keys {
+            Need::Lease(id)
+        } else {
+            Need::Known
+        };
         // The result counts against the group's memory budget for responses, until `reservation` is dropped.
         let lease = self.gate.read_counted(
             group,
             &credentials,
             move |machine, credentials, should_continue| {
                 machine.check(group, credentials, &permission)?;
-                machine.lease_while(group, read_index, id, keys.then_some(should_continue))
+                // `lease_while` omits the keys if it gets no callback.
+                machine.lease_while(group, read_index, id, wants_keys.then_some(should_continue))
             },
         );
         let ((header, lease), reservation) = lease.await?;
         let mut response = LeaseTimeToLiveResponse {
             header: Some(header),
             id,
-            ttl: -1, // there is no such lease
+            ttl: -1, // etcd's value for a missing lease, replaced below if the lease exists
             ..LeaseTimeToLiveResponse::default()
         };
         if let Some(lease) = lease {

@@ -162,7 +162,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             }),
             // The alarm type `None` activates nothing, so the response is empty.
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
-            // Raise an alarm, or disarm a client alarm. `change_options` proposes the change to the log.
+            // `Activate` raises a client alarm, and `Deactivate` disarms one. `change_options` proposes either change to the log.
             Ok(action) if action == AlarmAction::Activate || is_client_alarm => {
                 match self
                     .gate
@@ -170,11 +170,13 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     .await?
                 {
                     multiraft_kv::Response::Alarm(changed) => alarms = changed.alarms,
+                    // Any other response leaves the outcome unknown, which the client sees as a timeout.
                     _ => return Err(BackendError::Timeout.into()),
                 }
             }
             // Only `Deactivate` reaches the next two arms. The first disarms a CORRUPT alarm that a node has raised.
             Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&requested) => {
+                // The proposal needs no credentials, because the caller's permission was checked above.
                 let disarm = command::Request::Alarm(request);
                 return Ok(Response::new(
                     self.gate.propose(group, &Credentials::None, disarm).await?,
@@ -209,7 +211,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             header: self.gate.header(group, revision),
             version: ETCD_VERSION.to_owned(),
             db_size: bytes,
-            leader: replica.leader.map_or(0, |leader| u64::from(leader.get())),
+            leader: replica.leader.map_or(0, |leader| u64::from(leader.get())), // 0 means no leader
             raft_index: replica.commit.0,
             raft_term: replica.term.0,
             raft_applied_index: replica.applied.0,
@@ -240,7 +242,8 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
 
     async fn hash(&self, request: Request<HashRequest>) -> Reply<HashResponse> {
         let group = self.gate.admit(&request, Need::Root).await?;
-        let Hash { hash, header, .. } = self.hash_at_revision(group, 0).await?;
+        let latest_revision = 0;
+        let Hash { hash, header, .. } = self.hash_at_revision(group, latest_revision).await?;
         let header = Some(header);
         Ok(Response::new(HashResponse { header, hash }))
     }
@@ -325,6 +328,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         transferred.map_err(|_| {
             Status::unavailable("etcdserver: request timed out, leader transfer took too long")
         })??;
+        // The response reports no revision.
         let header = self.gate.header(group, 0);
         Ok(Response::new(MoveLeaderResponse { header }))
     }
@@ -360,6 +364,7 @@ fn alarm_text(AlarmMember { member_id, alarm }: AlarmMember) -> String {
     let kind =
         AlarmType::try_from(alarm).map_or(alarm.to_string(), |kind| kind.as_str_name().to_owned());
     match member_id {
+        // Go omits a field that is zero.
         0 => format!("alarm:{kind} "),
         _ => format!("memberID:{member_id} alarm:{kind} "),
     }

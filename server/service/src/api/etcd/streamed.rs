@@ -57,9 +57,11 @@ pub(super) struct Sink<T>(mpsc::Sender<Result<(T, Option<ResponseReservation>), 
 impl<T> Sink<T> {
     /// Sends a message, and waits until the stream can take the next one.
     pub async fn send(&self, message: T, reservation: Option<ResponseReservation>) {
+        let channel = &self.0;
         // Both calls fail only after the client has disconnected. The errors are ignored, because `produce` then drops the producer.
-        drop(self.0.send(Ok((message, reservation))).await);
-        drop(self.0.reserve().await);
+        drop(channel.send(Ok((message, reservation))).await);
+        // The channel has one slot, which `reserve` awaits. The producer thus builds no message while the previous one is queued.
+        drop(channel.reserve().await);
     }
 }
 

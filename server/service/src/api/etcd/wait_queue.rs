@@ -82,7 +82,7 @@ impl<B: Backend> WaitQueue<B> {
         let sign = if lease < 0 { "-" } else { "" }; // the same key format as etcd's clients
         let lease_hex = format!("{sign}{:x}", lease.unsigned_abs());
         let key = Bytes::from([&self.prefix, lease_hex.as_bytes()].concat());
-        // Reserve the memory of the task below in the group's budget.
+        // Reserve memory in the group's budget for the task below, and for the queue's prefix and the key.
         let reservation = self
             .gate
             .tenants()
@@ -140,10 +140,10 @@ impl<B: Backend> WaitQueue<B> {
         let (mut waiter, existing) = joining.await.map_err(|_| BackendError::Stopped)??;
         // The join is complete, so other calls may use the key again.
         waiter.permit = None;
-        // The transaction has only read an existing entry, so a different value must still be written.
-        if let Some(value) =
-            value.filter(|value| existing.is_some_and(|existing| existing.value != value))
-        {
+        // If the entry already existed, the transaction has only read it. A different value must then still be written.
+        let changed_value =
+            value.filter(|value| existing.is_some_and(|existing| existing.value != value));
+        if let Some(value) = changed_value {
             waiter.queue.set_value(&waiter.entry, value).await?;
         }
         Ok(waiter)
@@ -152,8 +152,8 @@ impl<B: Backend> WaitQueue<B> {
     /// Returns the id of the permit that a call needs to join or leave the queue with this entry's key.
     fn permit_id(&self, entry: &QueueEntry) -> (GroupId, u64) {
         let hasher = BuildHasherDefault::<DefaultHasher>::new();
-        // If authentication is enabled, a call without credentials is refused only by its transaction, while it holds its permit.
-        // Such a call gets a separate id, so that it cannot block the call of an authenticated user.
+        // If authentication is enabled, an anonymous call takes its permit before its transaction is refused. Such a call gets a
+        // separate id, so that it cannot block the call of an authenticated user.
         let is_anonymous = matches!(self.credentials, Credentials::None);
         (self.group, hasher.hash_one((&entry.key, is_anonymous)))
     }
@@ -197,15 +197,16 @@ impl<B: Backend> WaitQueue<B> {
                 count_only: true,
                 ..self.one_entry_request(SortOrder::None)
             };
-            // `range_now` reads only memory. It returns `None` if it would block, or would visit many keys, such as deleted keys. The
-            // queue then counts as empty only while the group has no new revision. The clone never marks a revision as seen, so it
-            // reports any revision since the start of the wait.
+            // This clone never marks a revision as seen, so it reports any new revision since the start of the wait.
             let revisions_at_start = revisions.clone();
             let is_queue_empty = |machine: &KvMachine| {
+                // `Index::ZERO` accepts the replica's current state, however few log entries it has applied.
                 let from_memory =
                     machine.range_now(self.group, Index::ZERO, &self.credentials, &any_entry);
                 Some(match from_memory {
                     Some(result) => result.is_ok_and(|range| range.count == 0),
+                    // The read would block, or would visit too many keys, such as deleted ones. The queue is then known to be empty
+                    // only while the group has no new revision.
                     None => matches!(revisions_at_start.has_changed(), Ok(false)),
                 })
             };
@@ -280,12 +281,13 @@ impl<B: Backend> WaitQueue<B> {
             .header)
     }
 
-    /// Deletes the entry of a cancelled call, but only while that entry has a predecessor. Otherwise:
+    /// Deletes the entry of a cancelled call, unless that entry has become the holder. Deleting the holder would be unsafe:
     /// 1. a client cancels its call;
     /// 2. it retries with the same lease, finds the same entry, and gets the lock;
     /// 3. the first call deletes that entry, and another client gets the lock too.
     ///
-    /// The transaction checks that the predecessor still exists. If it is gone, the loop looks for the next predecessor.
+    /// The transaction therefore deletes the entry only if its predecessor still exists. If the predecessor is gone, the loop looks for
+    /// the next one.
     async fn leave(&self, entry: &QueueEntry) -> Result<(), Status> {
         while let Some(ahead) = self.predecessor(entry).await? {
             let delete_own_entry =
@@ -432,6 +434,7 @@ impl<B: Backend> Waiter<B> {
             };
             queue.wait_while(&mut revisions, predecessor_exists).await?;
         }
+        // No entry is ahead any more. The client's own entry may be gone too, because its lease can expire during the wait.
         let own_entry = queue.read(get(&entry.key)).await?;
         let exists = own_entry
             .kvs
@@ -453,6 +456,7 @@ impl<B: Backend> Drop for Waiter<B> {
         let (queue, reservation) = (Arc::clone(&self.queue), Arc::clone(&self.reservation));
         let entry = self.entry.clone();
         let id = queue.permit_id(&entry);
+        // A free permit is taken before the task starts, so that the client's retry cannot get it first.
         let permit = self
             .permit
             .take()

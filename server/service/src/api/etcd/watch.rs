@@ -4,7 +4,7 @@
 //! client ── create, cancel, progress ─▶ session ── waits for a key range ─▶ dispatcher ◀── changed keys ── state machine
 //!        ◀── events ───────────────────────┘ ◀── revision of the first match ──┘
 //! ```
-//! A session serves one gRPC stream, which can have many watchers. Each watcher has a key range and a position in the group's
+//! A session serves one gRPC stream, which can have many watchers. Each watcher has a key range and a start revision in the group's
 //! history. The group's [`dispatcher`] wakes a session when a key in one of its ranges changes. The session then reads the events
 //! from the history, and sends them.
 //!
@@ -90,17 +90,17 @@ impl<B: Backend> WatchService<B> {
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
-        // Wait until the replica can serve reads. Give up if one election passes without a leader (the barrier returns `None`), or
-        // if this node can no longer serve the group (`wait_for_eviction`).
+        // Wait until the replica can serve reads. Give up if this node can no longer serve the group (`wait_for_eviction`).
         let readiness = tokio::select! {
             biased;
             readiness = binding.gate.barrier_unless_leaderless(group, SERIALIZABLE) => readiness,
             status = binding.gate.wait_for_eviction(group) => Err(status),
         };
+        // The barrier returns no read index if the group still has no leader after the time of one election.
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         readiness.map_err(|status| {
-            // etcd's client does not retry after the error text "no leader", even if the client did not require a leader. Such a
-            // client therefore gets another text.
+            // etcd's client never retries after the error text "no leader". A client that has not required a leader should retry,
+            // and therefore gets another text.
             if !needs_leader && has_cause(&status, &BackendError::NoLeader) {
                 return Status::unavailable("multiraft: this node knows no leader of the group");
             }

@@ -57,7 +57,7 @@ impl GroupSelection {
         // Each arm either returns the address, or yields the parts of a host name that selects the group.
         let (label, shared_domain) = match self {
             // In the first two arms, the peer has another default group, so a host name must select the client's group. A
-            // `default_group` of 0 means that the peer reports no id.
+            // `default_group` of 0 means that the peer has no default group, or has configured it by name.
             Self::Default(GroupRef::Id(group))
                 if peer.default_group != 0 && peer.default_group != group.0 =>
             {
@@ -70,6 +70,7 @@ impl GroupSelection {
                 address.port = (*port)?.checked_add(peer.port_offset.try_into().ok()?)?;
                 return Some(address.to_string());
             }
+            // The peer's advertised address needs no change.
             Self::Explicit | Self::Default(_) => return Some(address.to_string()),
             Self::Host {
                 label,
@@ -85,16 +86,17 @@ impl GroupSelection {
 /// `localhost` if the peer has a loopback address, any other.
 fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
     let domains = peer.domains.iter().map(String::as_str);
-    let mut domains = domains.filter(|domain| *domain != LOCALHOST);
+    // Every node has `localhost`, but that domain reaches the peer only if the peer has a loopback address.
+    let mut other_domains = domains.filter(|domain| *domain != LOCALHOST);
     let find_domain = |name: &str| {
-        domains
+        other_domains
             .clone()
             .find(|domain| domain.eq_ignore_ascii_case(name))
     };
     let preferred = find_domain(&peer.host).or_else(|| find_domain(shared_domain?));
     preferred
         .or_else(|| is_loopback(&peer.host).then_some(LOCALHOST))
-        .or_else(|| domains.next())
+        .or_else(|| other_domains.next())
 }
 
 fn is_loopback(host: &str) -> bool {

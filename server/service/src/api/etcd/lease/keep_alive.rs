@@ -122,8 +122,10 @@ where
     let mut requests_read = 0_usize;
     requests.then(move |request| {
         requests_read += 1;
-        // `charge` waits for the rate limit. It runs in a separate task, which the `JoinSet` aborts on drop. Otherwise: 1. the client
-        // stops reading responses; 2. this stream is no longer polled; 3. its wait blocks all others in the rate limit's queue.
+        // `charge` waits for the rate limit. It runs in a separate task, which the `JoinSet` aborts on drop. Otherwise:
+        // 1. the client stops reading responses;
+        // 2. this stream is no longer polled;
+        // 3. its unfinished wait blocks all others in the rate limit's queue.
         let charging = requests_read
             .is_multiple_of(REQUESTS_PER_CHARGE)
             .then(|| JoinSet::from_iter([charge()]));
@@ -172,8 +174,9 @@ pub(super) async fn keep_alive<F, R>(
         if !has_more_requests && renewals.proposed.is_empty() {
             return;
         }
-        // Reserve memory for one more waiting lease. Such a lease needs only the fixed overhead that `reserve` adds to its argument.
+        // Reserve memory for one more waiting lease. The argument is 0, because `reserve` adds a fixed overhead that covers the lease.
         let next_reservation = reserve(0);
+        // Without a reservation, a request is read only if no renewal is in progress, so that the stream never stalls completely.
         let may_read = has_more_requests
             && (next_reservation.is_some() || renewals.proposed.is_empty())
             && renewals.waiting.len() < MAX_WAITING_LEASES;
@@ -193,6 +196,7 @@ pub(super) async fn keep_alive<F, R>(
             Some(completed) = renewals.finish_oldest() => completed,
             () = responses.closed() => return,
         };
+        // Each request that has shared the renewal gets its own response. An error is sent only once, and ends the call.
         for _ in 0..response_count {
             if responses.send(result.clone()).await.is_err() || result.is_err() {
                 return;

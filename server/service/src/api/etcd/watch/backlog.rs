@@ -36,7 +36,7 @@ pub(super) struct Backlogs(Mutex<Registry>);
 struct Registry {
     backlogs: Vec<Weak<Mutex<Backlog>>>,
     /// The time of the last scan for streams to evict.
-    last_eviction: Option<Instant>,
+    last_scan_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -47,8 +47,9 @@ struct Backlog {
     events: Bytes,
     /// The status for the trailers, until they are sent.
     final_status: Option<Status>,
-    /// The time at which HTTP/2 took the last piece. `None` if the last poll found nothing to send.
-    blocked_since: Option<Instant>,
+    /// The time at which HTTP/2 took the last piece. HTTP/2 polls again only when it can send more, so an old time means that the client
+    /// has stopped reading. `None` if the last poll found nothing to send.
+    last_piece_at: Option<Instant>,
 }
 
 /// The body of a watch stream. Tonic's encoder would copy large events for each stream, and never free that buffer.
@@ -71,7 +72,7 @@ impl Backlogs {
             responses: Some(responses),
             events: Bytes::new(),
             final_status: None,
-            blocked_since: None,
+            last_piece_at: None,
         }));
         let backlogs = &mut self.0.lock().backlogs;
         // Remove ended streams before the vector grows. The spare capacity keeps these scans rare.
@@ -91,33 +92,36 @@ impl Backlogs {
     pub fn evict_unread(&self) {
         let mut registry = self.0.lock();
         if registry
-            .last_eviction
+            .last_scan_at
             .is_some_and(|at| at.elapsed() < EVICTION_PERIOD)
         {
             return;
         }
-        registry.last_eviction = Some(Instant::now());
+        registry.last_scan_at = Some(Instant::now());
+        // Only the streams that still exist, and whose clients still read, stay in the registry.
         registry.backlogs.retain(|backlog| {
             backlog
                 .upgrade()
-                .is_some_and(|backlog| !backlog.lock().evict_if_unread())
+                .is_some_and(|backlog| !backlog.lock().evict_if_stuck())
         });
     }
 }
 
 impl Backlog {
     /// Ends the stream if its client has read nothing for [`STUCK_TIME`]. Returns whether the client has stopped reading.
-    fn evict_if_unread(&mut self) -> bool {
-        let is_unread = self
-            .blocked_since
+    fn evict_if_stuck(&mut self) -> bool {
+        let is_stuck = self
+            .last_piece_at
             .is_some_and(|at| at.elapsed() >= STUCK_TIME);
-        if is_unread && (self.responses.is_some() || !self.events.is_empty()) {
+        // A stream that has already ended, and has no events left, keeps its own final status.
+        let has_backlog = self.responses.is_some() || !self.events.is_empty();
+        if is_stuck && has_backlog {
             self.events = Bytes::new();
             self.finish(Status::unavailable(
                 "multiraft: the stream was not read while others needed its memory: watch again from the last event",
             ));
         }
-        is_unread
+        is_stuck
     }
 
     /// Stops receiving responses from the session, and sets the status that ends the stream.
@@ -150,7 +154,7 @@ impl Backlog {
             }
         }
         if self.events.is_empty() {
-            self.events = Bytes::new(); // an empty slice would keep the whole buffer reserved
+            self.events = Bytes::new(); // an empty slice would keep the whole buffer and its reservation alive
         }
         piece
     }
@@ -166,7 +170,7 @@ impl Body for BacklogBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let mut backlog = self.backlog.lock();
         let piece = backlog.next_piece(cx);
-        backlog.blocked_since = (!piece.is_empty()).then(Instant::now);
+        backlog.last_piece_at = (!piece.is_empty()).then(Instant::now);
         if !piece.is_empty() {
             // The piece counts against the group's budget until HTTP/2 has sent it.
             let piece = self.budget.count(self.group, piece.freeze());

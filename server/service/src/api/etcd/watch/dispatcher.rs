@@ -48,11 +48,11 @@ pub(super) struct Dispatcher {
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    /// The dispatcher's position. The value changes only while `state` is locked. Each notification from the state machine is passed
-    /// on to the receivers, even if the position stays the same.
+    /// The dispatcher's position. The value changes only while `state` is locked. The receivers are notified whenever the
+    /// state machine announces a revision, even if the position stays the same.
     position: watch::Sender<i64>,
     /// Notified when a wait is added to `State::unsynced`.
-    has_unsynced: Notify,
+    unsynced_added: Notify,
     /// Set when the group has left this node.
     closed: SetOnce<()>,
 }
@@ -131,7 +131,8 @@ impl Dispatcher {
     ) -> Option<u64> {
         let mut state = self.shared.state.lock();
         (next > *self.shared.position.borrow()).then(|| {
-            let wait = state.new_wait(watch_id, next, false);
+            let needs_compaction_check = false;
+            let wait = state.new_wait(watch_id, next, needs_compaction_check);
             state.synced.insert(range, wait, inbox);
             wait.serial
         })
@@ -147,9 +148,10 @@ impl Dispatcher {
         inbox: &Arc<Inbox>,
     ) -> u64 {
         let mut state = self.shared.state.lock();
-        let wait = state.new_wait(watch_id, next, true);
+        let needs_compaction_check = true; // a past revision may be compacted
+        let wait = state.new_wait(watch_id, next, needs_compaction_check);
         state.unsynced.insert(range, wait, Arc::clone(inbox));
-        self.shared.has_unsynced.notify_one();
+        self.shared.unsynced_added.notify_one();
         wait.serial
     }
 
@@ -210,6 +212,7 @@ impl Shared {
         is_unwatched
     }
 
+    /// Raises the position to at least `revision`. The caller must hold the lock of `state`.
     fn advance(&self, revision: i64) {
         self.position
             .send_modify(|position| *position = revision.max(*position));
@@ -225,9 +228,10 @@ impl Shared {
             let newest = *revisions.borrow_and_update();
             while !self.try_skip_to(newest) {
                 let from = *self.position.borrow() + 1;
-                // `false` skips the compaction check. Each synced watcher has all its events up to the position, so it may also get
-                // changes that are compacted but still in memory.
-                let keys = reader.read(from, false).await;
+                // Each synced watcher has all its events up to the position, so it may also get changes that are compacted but still
+                // in memory.
+                let needs_compaction_check = false;
+                let keys = reader.read(from, needs_compaction_check).await;
                 let should_read_again = self.dispatch(keys, from, newest);
                 if !should_read_again {
                     break;
@@ -257,7 +261,8 @@ impl Shared {
             state.synced.wake(*revision, key);
         }
         self.advance(next - 1);
-        from < next && next <= newest
+        let (has_progressed, has_more_changes) = (from < next, next <= newest);
+        has_progressed && has_more_changes
     }
 
     /// Scans the history for the unsynced watchers, one chunk at a time. The scan alternates between the watcher that is least
@@ -266,12 +271,13 @@ impl Shared {
         for serves_least_behind in [true, false].into_iter().cycle() {
             let from = self.state.lock().unsynced.next_scan(serves_least_behind);
             let Some(from) = from else {
-                self.has_unsynced.notified().await;
+                self.unsynced_added.notified().await;
                 continue;
             };
             let position = *self.position.borrow();
+            let needs_compaction_check = true;
             if let Some(keys) = reader
-                .read(from, true)
+                .read(from, needs_compaction_check)
                 .await
                 .filter(|keys| keys.next > from)
             {
@@ -282,7 +288,8 @@ impl Shared {
                         .scan(from, &keys.changed, keys.next, position);
                 reader.charge(Cost::of_waking(wait_count)).await;
             } else {
-                // The history is unreadable at `from`. The woken sessions get the error from their own reads.
+                // The read has failed, or revision `from` is compacted or not on this replica yet. The woken sessions learn the cause
+                // from their own reads.
                 self.state.lock().unsynced.wake_at(from);
             }
             tokio::task::yield_now().await;
@@ -324,7 +331,7 @@ impl<B: Backend> Reader<'_, B> {
             let read = gate.ask_on(Lane::Watches, group, move |machine| {
                 let mut changed = Vec::new();
                 // Only the keys are needed, so return false to skip each value.
-                let mut record = |revision, key: &Bytes, _| {
+                let mut record = |revision, key: &Bytes, _size| {
                     changed.push((revision, key.clone()));
                     false
                 };

@@ -15,10 +15,12 @@ use tonic::Status;
 
 /// The approximate size of the events in one response.
 const PART_BYTES: usize = 1 << 20;
-/// Upper bound for the capacity that `begin` reserves in its output buffer for the events, which its caller copies afterwards.
-const RESERVED_BYTES: usize = 32 << 10;
-/// The protobuf field numbers of `WatchResponse.events`, and of an event's fields.
+/// Upper bound for the capacity that `EncodedResponse::begin` adds to its output buffer for the events. The caller of `begin`
+/// copies the events into that buffer, in pieces of this size.
+const MAX_PREALLOCATED_BYTES: usize = 32 << 10;
+/// The protobuf field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
+/// The protobuf field numbers of an event's fields.
 const TYPE: u32 = 1;
 const KV: u32 = 2;
 const PREV_KV: u32 = 3;
@@ -61,7 +63,7 @@ impl EncodedResponse {
             Status::resource_exhausted("multiraft: the revision is too large for one message")
         })?;
         // 64 bytes usually cover the prefix and the other fields.
-        out.reserve(64 + self.events.len().min(RESERVED_BYTES));
+        out.reserve(64 + self.events.len().min(MAX_PREALLOCATED_BYTES));
         out.put_u8(0); // not compressed
         out.put_u32(length);
         self.message.encode(out).expect("the buffer grows");
@@ -80,6 +82,7 @@ impl Part {
         let mut parts = Vec::new();
         let mut remaining = events;
         while !remaining.is_empty() {
+            // A part takes events until it has `PART_BYTES`, so it has at least one. `last_revision` is 0 before the first event.
             let (mut length, mut last_revision) = (0, 0);
             let fitting = remaining.iter().take_while(|(change, previous)| {
                 let must_stay_in_part = !accepts_fragments && change.revision.main == last_revision;
@@ -124,11 +127,11 @@ impl Part {
 
 /// Returns the encoded size of a length-delimited field whose value has `value_len` bytes.
 fn field_len(value_len: usize) -> usize {
-    // The field's key takes one byte.
+    // The field's tag (its number and wire type) takes one byte.
     1 + encoded_len_varint(value_len as u64) + value_len
 }
 
-/// Returns the encoded size of an event, without the event's own field key and length.
+/// Returns the encoded size of an event, without the event's own tag and length.
 fn event_len(change: &Change, previous: Option<&Change>) -> usize {
     // A put is the default event type, and is not encoded. The type field of a deletion takes two bytes.
     let type_len = if change.is_deletion() { 2 } else { 0 };

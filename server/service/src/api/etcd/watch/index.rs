@@ -16,7 +16,8 @@ use super::ranges::{Edge, KeyRange, single};
 /// A watcher's registration for its next matching change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Wait {
-    /// An id that is unique in the group. A session uses the id to ignore a wait that it has cancelled, but that had already ended.
+    /// An id that is unique in the group. A wait can end just before its session cancels it, and so still reach the inbox. The
+    /// session recognizes such a stale wait by this id.
     pub serial: u64,
     pub watch_id: i64,
     /// The watcher has received all its events before this revision.
@@ -49,6 +50,7 @@ impl Inbox {
 
 impl Index {
     pub fn is_empty(&self) -> bool {
+        // Only an empty tree has no highest end point.
         self.0.max_interval_end().is_none()
     }
 
@@ -80,20 +82,20 @@ impl Index {
         let key = single(key);
         let matching = self.0.iter_overlaps(&key).map(|(range, _)| range.clone());
         for range in matching.collect::<Vec<_>>() {
-            end(self.0.remove(&range).unwrap_or_default(), revision);
+            end_waits(self.0.remove(&range).unwrap_or_default(), revision);
         }
     }
 
     /// Ends all waits. The caller guarantees that none of them has a matching change before `revision`.
     pub fn wake_all(&mut self, revision: i64) {
         for (_, waits) in std::mem::take(&mut self.0) {
-            end(waits, revision);
+            end_waits(waits, revision);
         }
     }
 }
 
 /// Delivers `waits` to their inboxes. Each watcher continues at `revision`, or at its own start revision if that is later.
-fn end(waits: Waits, revision: i64) {
+fn end_waits(waits: Waits, revision: i64) {
     for (wait, inbox) in waits.into_values() {
         let next = wait.next.max(revision);
         inbox.end(Wait { next, ..wait });

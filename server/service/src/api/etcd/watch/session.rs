@@ -42,8 +42,8 @@ use crate::groups::binding::Binding;
 use crate::groups::gate::Gate;
 use crate::groups::outage::Outage;
 
-/// The number of copies of a change that exist while it is encoded. A session that checked the budget for fewer copies would
-/// read the change repeatedly, and could never send it.
+/// The number of copies of a change that exist while it is encoded: the change and its encoding. A read from the store checks the
+/// budget for both. Otherwise a session could repeat a read whose result the budget then has no room to encode.
 const ENCODING_COPIES: usize = 2;
 /// Upper bound for the random delay of a session whose group has exhausted its response budget.
 const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
@@ -79,7 +79,7 @@ pub(super) struct Session<B> {
     dispatcher: Arc<Dispatcher>,
     watchers: Watchers,
     /// The id at which the search for an unused watch id starts.
-    next_id: i64,
+    next_watch_id: i64,
     /// The group's newest revision, as far as the session knows.
     newest: i64,
     /// The dispatcher's position at the last refresh. No later event is sent, so that all watchers reach this common revision.
@@ -126,7 +126,7 @@ impl<B: Backend> Session<B> {
             position: 0,
             position_updates: dispatcher.position(),
             dispatcher,
-            next_id: 0,
+            next_watch_id: 0,
             newest: 0,
             progress_request: None,
             wants_periodic_progress: false,
@@ -135,8 +135,8 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Serves the stream until the client disconnects, or must resume at another member. `Gate::wait_for_eviction` completes in the second case.
-    /// It runs beside the main loop, so that the stream ends even while a read hangs.
+    /// Serves the stream until it ends. `Gate::wait_for_eviction` completes when the client must resume at another member. That wait
+    /// runs beside the main loop, so that the stream ends even while a read hangs.
     pub async fn run(mut self, requests: Streaming<WatchRequest>) {
         let (binding, group) = (Arc::clone(&self.binding), self.group);
         tokio::select! {
@@ -228,9 +228,11 @@ impl<B: Backend> Session<B> {
                 reservation,
             )
         });
+        // `next` is negative only if the client has requested a negative start revision.
+        let has_valid_start = watcher.next >= 0;
         let refusal = match self.read_permission_refusal(&watcher).await? {
-            // A missing permission is reported first, except for a negative start revision, which `check_watcher` refuses.
-            Some(refusal) if watcher.next >= 0 => Some(refusal),
+            // A missing permission is reported first, unless the start is invalid, which `check_watcher` reports.
+            Some(refusal) if has_valid_start => Some(refusal),
             _ => self.check_watcher(wanted_id, &watcher).err(),
         };
         // A requested id of 0 lets the node choose the id.
@@ -250,7 +252,8 @@ impl<B: Backend> Session<B> {
         self.send(response).await
     }
 
-    /// Validates a new watcher. The error is the cancel reason, with etcd's text where etcd has one.
+    /// Validates a new watcher. The error is the cancel reason, with etcd's text where etcd has one. An `id` of 0 means that the
+    /// node chooses the id.
     fn check_watcher(&self, id: i64, watcher: &Watcher) -> Result<(), String> {
         let refusal = if watcher.next < 0 {
             "etcdserver: mvcc: required revision has been compacted"
@@ -268,11 +271,11 @@ impl<B: Backend> Session<B> {
 
     /// Returns an unused watch id, for a client that has not chosen one.
     fn allocate_id(&mut self) -> i64 {
-        while self.watchers.contains(self.next_id) {
-            self.next_id += 1;
+        while self.watchers.contains(self.next_watch_id) {
+            self.next_watch_id += 1;
         }
-        self.next_id += 1;
-        self.next_id - 1
+        self.next_watch_id += 1;
+        self.next_watch_id - 1
     }
 
     /// Updates `newest` with the local replica's current revision.
@@ -311,14 +314,15 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Sends some events to the watchers that are most behind, and then to those that are least behind. Returns whether more
-    /// events are ready, so that the caller should call again without waiting.
+    /// Sends some events to the watchers that are most behind, and then to those that are least behind, so that a long catch-up does
+    /// not hold back the other watchers. Returns whether more events are ready, so that the caller should call again without waiting.
     ///
     /// If the replica's state was replaced by an older state, a watcher can need revisions that the replica does not have yet. The
     /// result is then false, and the session waits until those revisions arrive through the log.
     async fn send_events(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
+        // `active(first, last)` lists the active watchers whose `next` is in `first..=last`, in ascending order of `next`.
         let most_behind = self
             .watchers
             .active(i64::MIN, position)
@@ -371,8 +375,8 @@ impl<B: Backend> Session<B> {
         self.send(self.response(NO_WATCHER, self.position)).await
     }
 
-    /// Sends the changes from revision `from` on to the active watchers. Returns false if the read has made no progress, so that
-    /// repeating it immediately is useless.
+    /// Sends the changes from revision `from` on to the active watchers. Returns whether the caller may call again at once. That
+    /// is false only if the replica does not have revision `from` yet, and true also after a wait for the response budget.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
         let needs_compaction_check = self
@@ -380,8 +384,8 @@ impl<B: Backend> Session<B> {
             .active(from, from)
             .any(|(_, watcher)| watcher.needs_compaction_check);
         let machine = self.gate.backend().machine();
-        // Both calls read only memory. `changes_now` fails if `from` is compacted. `rest_now` also returns compacted changes, so
-        // that a watcher that has begun to receive events can continue.
+        // `changes_now` fails if `from` is compacted. `rest_now` also returns compacted changes that are still in memory, so that a
+        // watcher that has begun to receive events can continue.
         let from_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
@@ -407,7 +411,7 @@ impl<B: Backend> Session<B> {
                     self.wait_for_budget().await?;
                     return Ok(true);
                 }
-                Err(status) => return self.end(status).await.map(|()| false),
+                Err(status) => return self.end(status).await.map(|()| false), // always `Err(Ended)`
             }
         };
         match read {
@@ -444,9 +448,10 @@ impl<B: Backend> Session<B> {
         }
         self.pay(Cost::of_waking(watcher_count)).await;
         let read = move |machine: &KvMachine| {
-            let (mut bytes, mut has_capacity) = (0, true);
-            let mut should_read = |_, key: &_, size| {
-                if !has_capacity
+            let (mut bytes, mut fits_budget) = (0, true);
+            // A change is read only if its key is watched, and only while the budget can hold all changes read so far.
+            let mut should_read = |_revision, key: &_, size| {
+                if !fits_budget
                     || watched_ranges
                         .iter_overlaps(&ranges::single(key))
                         .next()
@@ -455,8 +460,8 @@ impl<B: Backend> Session<B> {
                     return false;
                 }
                 bytes += size;
-                has_capacity = budget.room_for(group, ENCODING_COPIES * bytes).is_some();
-                has_capacity
+                fits_budget = budget.room_for(group, ENCODING_COPIES * bytes).is_some();
+                fits_budget
             };
             let read = machine.changes_where(
                 group,
@@ -465,7 +470,7 @@ impl<B: Backend> Session<B> {
                 CHUNK_BYTES,
                 &mut should_read,
             )?;
-            Ok(if has_capacity {
+            Ok(if fits_budget {
                 StoreRead::Done(read)
             } else {
                 StoreRead::BudgetExhausted
@@ -514,13 +519,13 @@ impl<B: Backend> Session<B> {
     async fn check_leader(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
-        // `check_news` fails if the replica is cut off from new writes. That outage is ignored here, because `run` handles it through
-        // `Gate::wait_for_eviction`.
+        // `check_news` fails if the replica is cut off from new writes. `run` handles that case through `Gate::wait_for_eviction`, so a
+        // missing leader counts here only while `check_news` succeeds.
         let leader_check = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),
         };
-        // `look` returns the error only when the stream must end, such as after a long outage.
+        // `look` records the result, and returns the error only once the outage has lasted too long.
         match self.outage.look(leader_check) {
             Ok(()) => Ok(()),
             Err(error) => self.end(error.into()).await,

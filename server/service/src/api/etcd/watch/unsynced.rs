@@ -66,23 +66,23 @@ impl Unsynced {
         }
     }
 
-    /// Scans the revisions `from..end`, whose changed keys are listed in `changed`. Each wait whose `next` revision is in that range takes
-    /// part. Returns the number of those waits.
+    /// Scans the revisions `from..until`, whose changed keys are listed in `changed`. Each wait whose `next` revision is in that range
+    /// takes part. Returns the number of those waits.
     ///
     /// A wait ends at its first match. A wait also ends when it has caught up, which means that the scan has passed
-    /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers. Any other wait continues at `end`.
+    /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers. Any other wait continues at `until`.
     pub fn scan(
         &mut self,
         from: i64,
         changed: &[(i64, Bytes)],
-        end: i64,
+        until: i64,
         dispatcher_position: i64,
     ) -> usize {
         let (mut participating, mut count) = (Index::default(), 0);
         let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
         // Each wait joins `participating` when the loop reaches its revision, so that it matches no earlier change. The final item has
         // no key, and only adds the waits that start after the last change.
-        for (revision, key) in keys.chain([(end - 1, None)]) {
+        for (revision, key) in keys.chain([(until - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
                 // The read has just found this revision in the history, so it is not compacted.
                 participating.insert(
@@ -99,11 +99,19 @@ impl Unsynced {
                 participating.wake(revision, key);
             }
         }
-        if end > dispatcher_position {
-            participating.wake_all(end);
+        let has_caught_up = until > dispatcher_position;
+        if has_caught_up {
+            participating.wake_all(until);
         } else {
             for (range, wait, inbox) in participating.into_waits() {
-                self.insert(range, Wait { next: end, ..wait }, inbox);
+                self.insert(
+                    range,
+                    Wait {
+                        next: until,
+                        ..wait
+                    },
+                    inbox,
+                );
             }
         }
         count

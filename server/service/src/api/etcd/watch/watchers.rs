@@ -23,9 +23,9 @@ use crate::admission::budget::Reservation;
 enum State {
     /// The session reads the history for the watcher.
     Active,
-    /// The watcher has received all events up to the dispatcher's position, and has a synced wait with this serial number.
+    /// The watcher has received all events up to the dispatcher's position, and waits for a new change. `serial` identifies its wait.
     Waiting { serial: u64 },
-    /// The dispatcher scans the history for the watcher's first event. The watcher has an unsynced wait with this serial number.
+    /// The watcher starts at a past revision, and the dispatcher scans the history for its first event. `serial` identifies its wait.
     Searching { serial: u64 },
     /// The node has cancelled the watcher. The watch id stays in use until the client also cancels the watcher, as in etcd.
     Cancelled,
@@ -54,8 +54,8 @@ impl Watcher {
         Self {
             filter: Arc::new(WatchFilter::of(request)),
             next: match request.start_revision {
-                0 => newest + 1,
-                first => first,
+                0 => newest + 1, // no revision is requested
+                start_revision => start_revision,
             },
             state: State::Active,
             wants_progress: request.progress_notify,
@@ -119,7 +119,7 @@ impl Watchers {
         self.all.iter().map(|(id, watcher)| (*id, watcher))
     }
 
-    /// Returns the id and the state of each active watcher whose `next` revision is in `first..=last`, ordered by that revision.
+    /// Returns each active watcher whose `next` revision is in `first..=last`, with its id, ordered by that revision.
     pub fn active(
         &self,
         first: i64,
@@ -139,7 +139,8 @@ impl Watchers {
 
     /// Adds a watcher. If it starts at a past revision, the dispatcher first searches the history for its first event.
     pub fn insert(&mut self, id: i64, mut watcher: Watcher) {
-        if watcher.needs_compaction_check {
+        let starts_in_past = watcher.needs_compaction_check;
+        if starts_in_past {
             let serial = self.dispatcher.add_unsynced_wait(
                 watcher.filter.range(),
                 id,
@@ -208,8 +209,10 @@ impl Watchers {
     }
 
     /// Registers a wait at the dispatcher for each active watcher that has reached the dispatcher's position. The other watchers
-    /// stay active. The loop begins with the watcher that is furthest ahead, and ends at the first one that is behind.
+    /// stay active.
     pub fn wait_at_dispatcher(&mut self) {
+        // The loop begins with the watcher that is furthest ahead. It stops at the first one that is behind the position, for which
+        // `add_synced_wait` returns `None`.
         while let Some(&(next, id)) = self.active.last()
             && let Some(watcher) = self.all.get_mut(&id)
             && let Some(serial) =

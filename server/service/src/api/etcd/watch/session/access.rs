@@ -19,7 +19,8 @@ pub(super) enum PermissionChecks {
 }
 
 impl<B: Backend> Session<B> {
-    /// Returns the reason why the client may not read the watcher's range, or `None` if the read is permitted.
+    /// Returns the reason why the client may not read the watcher's range, or `None` if the read is permitted. If the check
+    /// itself fails, the stream ends, and the result is `Err(Ended)`.
     ///
     /// A client cannot send a new token on an open stream, so the token's expiry is compared with the time at which the stream was
     /// opened. The permission is checked only once: as in etcd, a watcher continues after its role is revoked.
@@ -30,6 +31,7 @@ impl<B: Backend> Session<B> {
         let (group, opened_at) = (self.group, self.opened_at);
         // Wait until the replica has caught up after its start, so that it knows the access rules (users, roles and permissions).
         if let Err(status) = self.gate.await_current(group).await {
+            // `end` sends the status and always returns `Err(Ended)`. The `map` only converts the type, and never grants access.
             return self.end(status).await.map(|()| None);
         }
         if self.is_auth_disabled().await? {
@@ -46,13 +48,13 @@ impl<B: Backend> Session<B> {
         let Err(status) = checked.await else {
             return Ok(None);
         };
-        // A refusal of the client cancels only this watcher, with the reason formatted as a Go gRPC error. Any other error ends the
-        // whole stream.
         match status.code() {
+            // The client is refused. Only this watcher is cancelled, with the reason formatted as a Go gRPC error.
             code @ (Code::InvalidArgument | Code::PermissionDenied | Code::Unauthenticated) => {
                 let text = status.message();
                 Ok(Some(format!("rpc error: code = {code:?} desc = {text}")))
             }
+            // The check itself has failed, so the whole stream ends with `Err(Ended)`.
             _ => self.end(status).await.map(|()| None),
         }
     }
@@ -73,21 +75,25 @@ impl<B: Backend> Session<B> {
         self.end(Status::unavailable(cause)).await
     }
 
+    /// Whether this replica has authentication disabled. A failed query ends the stream.
     async fn is_auth_disabled(&self) -> Result<bool, Ended> {
         let group = self.group;
-        if self.gate.backend().machine().is_open(group) {
+        let is_known_disabled = self.gate.backend().machine().is_open(group);
+        if is_known_disabled {
             return Ok(true);
         }
-        // `is_open` is only a fast check that authentication is disabled. It also returns false while the group's key index is
-        // loading and log entries wait for that index. The access rules are therefore queried directly.
+        // Authentication may still be disabled: the fast check above also returns false while the group's keys are being loaded
+        // into memory. The access rules are therefore queried directly.
         let query = self.gate.ask_on(Lane::Watches, group, move |machine| {
-            machine.ask_auth(group, Index(0), &Credentials::None, |auth, _| {
+            // Log index 0 accepts the replica's current state, however few entries it has applied.
+            let min_applied = Index(0);
+            machine.ask_auth(group, min_applied, &Credentials::None, |auth, _| {
                 Ok(!auth.is_enabled())
             })
         });
         match Box::pin(query).await {
-            Ok((_, is_auth_disabled)) => Ok(is_auth_disabled),
-            Err(status) => self.end(status).await.map(|()| false),
+            Ok((_header, is_auth_disabled)) => Ok(is_auth_disabled),
+            Err(status) => self.end(status).await.map(|()| false), // always `Err(Ended)`
         }
     }
 }

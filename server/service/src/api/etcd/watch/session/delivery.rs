@@ -68,21 +68,24 @@ impl EventBatch {
 }
 
 impl<B: Backend> Session<B> {
-    /// Sends `changes`, which cover the revisions `from..next`, to the active watchers. Each watcher gets the changes from its own
-    /// next revision on. Returns false if the response budget was exhausted before all events were sent.
+    /// Sends `changes`, which cover the revisions `from..until`, to the active watchers. Each watcher gets the changes from its own
+    /// `next` revision on. Returns false if the response budget was exhausted before all events were sent.
     pub(super) async fn send_changes(
         &mut self,
         from: i64,
-        Changes { mut changes, next }: Changes,
+        Changes {
+            mut changes,
+            next: until,
+        }: Changes,
     ) -> Result<bool, Ended> {
         // `self.position` is the last revision that the group's dispatcher has matched against the watched ranges. No later event is
         // sent yet, so that all watchers reach that common revision.
-        let next = next.min(self.position + 1);
+        let until = until.min(self.position + 1);
         // Watchers with the same filter and the same next revision get the same events.
         let mut ids_by_filter_and_start = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
         // A read checks for compaction only at its first revision, `from`. A watcher that needs the check at a later revision is
         // therefore skipped, until a read starts there.
-        let active = self.watchers.active(from, next - 1);
+        let active = self.watchers.active(from, until - 1);
         for (id, watcher) in
             active.filter(|(_, watcher)| watcher.next == from || !watcher.needs_compaction_check)
         {
@@ -91,14 +94,13 @@ impl<B: Backend> Session<B> {
                 .or_default()
                 .push(id);
         }
-        changes.retain(|change| (from..next).contains(&change.revision.main));
+        changes.retain(|change| (from..until).contains(&change.revision.main));
         // `WatchFilter::within` needs the changes sorted by key.
         changes.sort_by(|one, other| one.kv.key.cmp(&other.kv.key));
         // Drop the unwatched changes, so that a small watch reserves no memory for the large values of other keys. This step
         // is skipped if several filters would need too many comparisons.
-        if ids_by_filter_and_start.len() == 1
-            || ids_by_filter_and_start.len() * changes.len() <= COMPARISONS_PER_YIELD
-        {
+        let filter_count = ids_by_filter_and_start.len();
+        if filter_count == 1 || filter_count * changes.len() <= COMPARISONS_PER_YIELD {
             changes.retain(|change| {
                 let single_change = std::slice::from_ref(change);
                 ids_by_filter_and_start.keys().any(|(filter, _)| {
@@ -122,12 +124,12 @@ impl<B: Backend> Session<B> {
             while let Some(first_unsent) = rest.front() {
                 // The watchers resume here if the budget refuses this batch.
                 self.advance(&ids, first_unsent.revision.main);
-                match Box::pin(self.send_batch(&filter, &ids, rest, next - 1)).await? {
+                match Box::pin(self.send_batch(&filter, &ids, rest, until - 1)).await? {
                     Some(remaining) => rest = remaining,
                     None => return Ok(false),
                 }
             }
-            self.advance(&ids, next);
+            self.advance(&ids, until);
             comparisons += in_range.len() + ids.len();
             if comparisons >= COMPARISONS_PER_YIELD {
                 // The comparisons count against the group's rate limit.
@@ -187,11 +189,12 @@ impl<B: Backend> Session<B> {
                 self.cancel(ids, status.message()).await?;
                 return Ok(Some(VecDeque::new()));
             }
-            Err(status) => return self.end(status).await.map(|()| None),
+            Err(status) => return self.end(status).await.map(|()| None), // always `Err(Ended)`
         };
         drop(reservation); // the encoded parts get their own reservation
         let (budget, event_count) = (self.gate.answers(), events.len() as u64);
-        // `Part::all` encodes the events as one or more messages. The closure holds a temporary reservation while it encodes.
+        // `Part::all` encodes the events as one or more messages. `encode` runs only if `room_for` grants a reservation, and holds
+        // that reservation until it returns.
         let encode = |_reservation| {
             Part::all(&events, filter.fragments, |bytes| {
                 budget.count(self.group, bytes)
@@ -262,8 +265,10 @@ impl<B: Backend> Session<B> {
                     .await?
             }
         };
-        // The batch and its encoding must both fit into the group's share of the budget, which `most` returns.
-        if batch.bytes > self.gate.answers().most() / 2 && filter.prev_kv {
+        // The batch and its encoding must both fit into the group's share of the budget, so each may take half. The limit applies only
+        // with `prev_kv`, which the client can turn off.
+        let group_share = self.gate.answers().most();
+        if batch.bytes > group_share / 2 && filter.prev_kv {
             return Err(Status::resource_exhausted(
                 "multiraft: the previous values of one revision are too large: watch without them, or raise the node's --answer-memory",
             ));
