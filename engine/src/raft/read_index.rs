@@ -80,7 +80,7 @@ pub struct Reader {
 /// A leader's heartbeat rounds, and the reads that wait for them.
 #[derive(Debug, Default)]
 pub struct ReadRounds {
-    /// The number of the last round that was sent.
+    /// The number of the last round that was sent. Rounds count from 1, so round 0 means "none".
     sent: u64,
     /// The value of `sent` when the group was last active. An idle group may *quiesce* (pause its heartbeats) once its peers have
     /// echoed a later round.
@@ -93,7 +93,7 @@ pub struct ReadRounds {
     open: SmallQueue<OpenRound>,
     /// Decides whether a round may start while others are open.
     overlap: Overlap,
-    /// The *queued* reads, which have no round yet.
+    /// The *queued* reads, which wait for the next round to open.
     waiting: Vec<Reader>,
 }
 
@@ -131,7 +131,8 @@ impl ReadRounds {
 
     /// Opens a round for the queued reads, unless a round is already open. Returns whether the caller must now send heartbeats.
     ///
-    /// `commit` becomes the read index. It must cover an entry of the leader's term (thesis §6.4, step 1).
+    /// `commit` becomes the read index. It must cover an entry of the leader's term (thesis §6.4, step 1). The round's start time is
+    /// not recorded.
     pub fn start(&mut self, commit: Index) -> bool {
         !self.has_open_round() && self.start_at(commit, Moment::UNKNOWN)
     }
@@ -158,7 +159,7 @@ impl ReadRounds {
         }
     }
 
-    /// Whether reads wait for an echo.
+    /// Whether any round with reads still lacks the echoes of a quorum.
     pub(super) fn has_open_round(&self) -> bool {
         !self.open.is_empty()
     }
@@ -189,7 +190,8 @@ impl ReadRounds {
     ///
     /// Requiring the newest round would prevent quiescence whenever a round trip exceeds the heartbeat interval.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
-        let needed = self.sent.min(self.last_round_before_activity + 1);
+        let first_round_after_activity = self.last_round_before_activity + 1;
+        let needed = self.sent.min(first_round_after_activity);
         !self.has_open_round() && self.echoed.get(&id).is_some_and(|&round| round >= needed)
     }
 
@@ -201,7 +203,8 @@ impl ReadRounds {
         Index(if id == leader { self.sent } else { echoed })
     }
 
-    /// Closes the oldest open round if `confirmed` covers it, and returns its readers and read index.
+    /// Closes the oldest open round if a quorum has echoed it, and returns its readers and read index. `confirmed` is the newest
+    /// round that a quorum has echoed.
     fn take_confirmed(&mut self, confirmed: u64, now: Moment) -> Option<(Vec<Reader>, Index)> {
         self.open.front().filter(|open| open.round <= confirmed)?;
         let open = self.open.pop_front()?;
@@ -238,6 +241,9 @@ impl Group {
     }
 
     /// Handles a peer's request for a read index. `term` is the peer's term.
+    ///
+    /// A request in the leader's term counts as that peer's echo. The leader responds without a round if the two are a quorum and
+    /// an entry of its term is committed. A replica that does not lead responds without an index.
     pub(super) fn on_forwarded_read(&mut self, from: NodeId, request: u64, term: Term) {
         let reader = Reader { from, request };
         if matches!(self.role, Role::Leader(_)) {
@@ -289,14 +295,15 @@ impl Group {
             return false; // a leadership transfer overrides the followers' promises not to vote
         }
         let confirmed = self.confirmed_round();
-        // Each item of `sent_at` is (round, send time). The lease starts at the send time of the confirmed round.
+        // The lease starts at the send time of the confirmed round: `sent.0` is a round, and `sent.1` is its send time. No lease
+        // exists if that record has been dropped, or if the caller has supplied no clock reading (`Moment::UNKNOWN`).
         let sent_at = leader.reads.sent_at.iter().find(|sent| sent.0 == confirmed);
         let lease_ticks = self.limits.election_ticks.saturating_sub(drift_ticks);
         self.driver.now != Moment::UNKNOWN
             && sent_at.is_some_and(|sent| self.driver.now < sent.1.after(lease_ticks))
     }
 
-    /// Returns the newest round that a quorum has echoed.
+    /// Returns the newest round that a quorum has echoed, or 0 if there is none.
     fn confirmed_round(&self) -> u64 {
         let Role::Leader(leader) = &self.role else {
             return 0;
@@ -311,6 +318,7 @@ impl Group {
         if !self.has_committed_in_term() {
             return;
         }
+        // Each pass closes one confirmed round, which may allow the next pass to open one for the queued reads.
         loop {
             let commit = self.log.commit();
             let Role::Leader(leader) = &mut self.role else {
@@ -327,7 +335,7 @@ impl Group {
             };
             let Some((readers, index)) = leader.reads.take_confirmed(confirmed, self.driver.now)
             else {
-                return;
+                return; // the oldest open round still lacks echoes
             };
             for reader in readers {
                 self.respond_to_read(reader, Ok(index));

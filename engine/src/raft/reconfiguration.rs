@@ -5,7 +5,7 @@
 //! effect when they are applied, and not when they are appended.
 //!
 //! A [`Membership`] lists the members with their roles and addresses. A [`Configuration`] is derived from it, and has only the sets
-//! of node ids that Raft needs. A change with an empty list of `changes` leaves a joint configuration.
+//! of node ids that Raft needs. A change with an empty list of `changes` ends a joint configuration.
 
 use std::sync::Arc;
 
@@ -86,10 +86,11 @@ impl Group {
         if leader.survivors.is_some() && self.next_recovery_change().as_ref() != Some(change) {
             return Some("the group is being shrunk to its survivors");
         }
-        match (self.configuration.is_joint(), change.changes.is_empty()) {
+        let ends_joint = change.changes.is_empty();
+        match (self.configuration.is_joint(), ends_joint) {
             (true, false) => return Some("the joint configuration must be left first"),
             (false, true) => return Some("there is no joint configuration to leave"),
-            (true, true) | (false, false) => {} // the change suits the configuration
+            (true, true) | (false, false) => {} // a joint configuration allows only its end, and a simple one any other change
         }
         if let [Change::Voter(id)] = change.changes[..]
             && self.is_lagging_learner(id)
@@ -118,7 +119,7 @@ impl Group {
             Change::Remove(id) => !self.membership.members.contains_key(id),
             _ => false,
         };
-        if !change.changes.is_empty() && change.changes.iter().all(removes_non_member) {
+        if !ends_joint && change.changes.iter().all(removes_non_member) {
             return Some("who is to be removed is no member");
         }
         // A recovery exists because the quorum is lost, so the checks for an available quorum below do not apply to it.
@@ -131,10 +132,7 @@ impl Group {
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
-        if self.limits.check_quorum
-            && !change.changes.is_empty()
-            && !self.has_available_quorum(&next)
-        {
+        if self.limits.check_quorum && !ends_joint && !self.has_available_quorum(&next) {
             return Some("too few of those who would vote then are reachable and up to date");
         }
         None
@@ -151,10 +149,11 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
-        let peer = leader.peers.get(&id).filter(|_| is_learner);
-        peer.is_some_and(|peer| {
-            !peer.is_within_lag(self.log.commit(), PROMOTION_LAG) || !is_responsive(peer, since)
+        let one_timeout_ago = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
+        let learner = leader.peers.get(&id).filter(|_| is_learner);
+        learner.is_some_and(|peer| {
+            !peer.is_within_lag(self.log.commit(), PROMOTION_LAG)
+                || !is_responsive(peer, one_timeout_ago)
         })
     }
 
@@ -166,21 +165,23 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return true;
         };
-        let since = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
+        let one_timeout_ago = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
         let is_available = |id: NodeId| match (leader.peers.get(&id), leader.join_rounds.get(&id)) {
             _ if id == self.node => true,
             (Some(peer), _) => {
+                // The limit on the lag applies only to a member that would gain its vote.
                 let is_voter = self.configuration.votes(id);
-                let holds_log = is_voter || peer.is_within_lag(self.log.commit(), PROMOTION_LAG);
-                is_responsive(peer, since) && holds_log
+                let is_lag_ok = is_voter || peer.is_within_lag(self.log.commit(), PROMOTION_LAG);
+                is_responsive(peer, one_timeout_ago) && is_lag_ok
             }
-            (None, Some(round)) => round.tick >= since, // the node is no member yet, but has recently asked to join
+            (None, Some(join)) => join.tick >= one_timeout_ago, // the node is no member yet, but has recently asked to join
             (None, None) => false,
         };
-        let is_available = |id| Some(is_available(id));
-        // `halves` are the two voter sets of a joint configuration.
+        // The quorum is tested as an election in which each available node votes yes. `halves` are the two voter sets of a joint
+        // configuration.
+        let vote = |id| Some(is_available(id));
         next.halves() == self.configuration.halves()
-            || joint_vote(next.halves(), is_available) == VoteResult::Won
+            || joint_vote(next.halves(), vote) == VoteResult::Won
     }
 
     /// Returns the index of the first unapplied change in the log, and the configuration after it.
@@ -193,6 +194,7 @@ impl Group {
     pub(super) fn logged_configurations(&self) -> impl Iterator<Item = (Index, Configuration)> {
         let mut newest: Option<Membership> = None;
         let changes = self.log.unapplied_conf_changes();
+        // After a restart, the stored membership may already include some of these changes.
         let changes = changes.filter(|(index, _)| *index > self.membership.index);
         changes.filter_map(move |(index, change)| {
             let previous = newest.as_ref().unwrap_or(&self.membership);
@@ -260,13 +262,14 @@ impl Group {
             }
         }
         leader.schedule_for_all(Wanted::Entries);
-        // Each group has a preferred leader (`first_candidate`), so that leaders spread evenly over the nodes. A transfer that the
-        // preferred leader has requested is cancelled if another node is preferred now. Any transfer is cancelled if its target has
-        // lost its vote.
+        // Each group has a preferred leader (`first_candidate`), so that leaders spread evenly over the nodes. A transfer that its
+        // target has requested for that purpose continues only if the target is the preferred leader of the new membership. Any
+        // transfer is cancelled if its target has lost its vote.
         let preferred = self.membership.first_candidate(self.id.0);
-        let is_requested_transfer = leader.preferred_transferee.is_some();
+        let is_requested_by_target = leader.preferred_transferee.is_some();
         (leader.transferee).take_if(|to| {
-            !self.configuration.votes(*to) || (is_requested_transfer && preferred != Some(*to))
+            let has_lost_vote = !self.configuration.votes(*to);
+            has_lost_vote || (is_requested_by_target && preferred != Some(*to))
         });
         self.maybe_commit();
         self.advance_reads(); // the responses to a pending read index request may already be a quorum of the new voters
@@ -277,8 +280,10 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        // This is the check for barriers from `change_refusal`. It runs first, so that a refusal does not append an empty command.
-        // The default change is empty, and so ends the joint configuration.
+        // `ConfChange::default()` is the empty change, which ends the joint configuration.
+        //
+        // `append_conf_change` appends an empty command in place of a refused change. To avoid that, two checks of `change_refusal`
+        // also run here: no change is pending, and new voters can get their barriers. A quorum recovery skips the second check.
         let can_issue_barriers = || {
             let next = self
                 .membership

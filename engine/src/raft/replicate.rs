@@ -39,10 +39,12 @@ impl Group {
                 if last > own_last {
                     tracing::error!(group = %self.id, %from, %last, "accepted what was never sent");
                 } else if last < peer.matched {
-                    peer.schedule(Wanted::Append); // an append makes the peer verify its log up to the match index
+                    // The peer acknowledges less than it did before. An append makes it verify its log up to the match index.
+                    peer.schedule(Wanted::Append);
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // A peer acknowledges index 0 when it has ignored a snapshot. Replication does not restart from there: that
-                    // would need another snapshot, which a leader that has lost its own state machine data cannot send.
+                    // The peer acknowledges index 0 although the leader is sending from a later point: it has ignored a snapshot.
+                    // Replication does not restart from index 0. That would need another snapshot, which a leader that has lost its
+                    // own state machine data cannot send.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, own_first) {
                     self.on_match_advanced(from);
@@ -54,7 +56,8 @@ impl Group {
                 hint_term,
                 last,
             } => {
-                // The leader also skips its own entries whose term is later than that of the hint.
+                // The hint is the peer's last entry that may match. The leader moves it further back, past its own entries whose term
+                // is later than `hint_term`, because those cannot match.
                 let hint = hint_index.min(last);
                 let hint = self.log.find_conflict_by_term(hint, hint_term);
                 if peer.on_rejected(prev, hint) {
@@ -80,7 +83,7 @@ impl Group {
     /// or let a leadership transfer proceed.
     fn on_match_advanced(&mut self, from: NodeId) {
         let has_commit_advanced = self.maybe_commit();
-        let urgent = self.urgent_commit();
+        let urgent = self.urgent_commit(); // all peers must learn at once of commits up to this index
         let (last, commit) = (self.log.last(), self.log.commit());
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -88,10 +91,10 @@ impl Group {
         let Some(peer) = leader.peers.get_mut(&from) else {
             return;
         };
-        // If the commit index has advanced, `maybe_commit` has scheduled the appends that announce it. Otherwise this peer may still
-        // wait for an earlier commit index.
-        if !has_commit_advanced && peer.can_bump_commit(commit) && peer.needs_commit_at_once(urgent)
-        {
+        // If the commit index has advanced, `maybe_commit` has scheduled the appends that announce it. Otherwise the current commit
+        // index may still be news to this peer, for example if the other voters have committed the entries without it.
+        let awaits_commit = peer.can_bump_commit(commit) && peer.needs_commit_at_once(urgent);
+        if !has_commit_advanced && awaits_commit {
             peer.schedule(Wanted::Append);
         }
         peer.schedule(Wanted::Entries);
@@ -108,7 +111,7 @@ impl Group {
             leader.fastest_voter = Some(from);
         }
         if leader.transferee == Some(from) && peer.matched == last {
-            leader.timeout_now_due = true;
+            leader.timeout_now_due = true; // the target of the leadership transfer now has the whole log
         }
     }
 
@@ -135,6 +138,7 @@ impl Group {
         // `recovery_limit` is set while the survivors are not a quorum yet. It is the last index that they may commit alone.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
+        // `replicated` is the highest index that enough replicas hold. `commit_limit` may keep the commit index below it.
         let (replicated, commit_limit) = if let Some(limit) = recovery_limit {
             let peers = leader.peers.values().map(|peer| peer.matched);
             (peers.fold(limit.min(durable), Index::min), limit) // a quorum recovery needs all survivors
@@ -145,8 +149,9 @@ impl Group {
         };
         // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
         let is_current_term = self.log.term(replicated) == Some(self.hard_state.term);
-        let is_on_all_survivors = recovery_limit == Some(replicated); // all survivors have the entry, so its term does not matter
-        let may_commit = is_current_term || is_on_all_survivors;
+        // In a quorum recovery, the term does not matter once all survivors hold the log up to `recovery_limit`.
+        let has_reached_recovery_limit = recovery_limit == Some(replicated);
+        let may_commit = is_current_term || has_reached_recovery_limit;
         if !may_commit || !self.log.commit_to(replicated.min(commit_limit)) {
             return false;
         }
@@ -163,8 +168,8 @@ impl Group {
     }
 
     /// Returns the highest *urgent* index, whose commit all peers must learn at once. A later commit is sent at once only to a peer
-    /// whose client waits for it. With [`CommitNotice::OnDemand`], the urgent indexes end at the last configuration change. With the
-    /// other setting, every index is urgent.
+    /// whose client waits for it. With [`CommitNotice::OnDemand`], the urgent indexes end at the last configuration change. With
+    /// `CommitNotice::AtOnce`, every index is urgent.
     fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -205,7 +210,7 @@ impl Group {
             return self.log.commit();
         }
         let Some((index, next)) = self.pending_configuration() else {
-            return end;
+            return end; // no change is pending, so there is no bound
         };
         if !self.has_electable_voter_after(index, &next, matched) {
             return index.prev();
@@ -213,7 +218,7 @@ impl Group {
         let halves = self.configuration.halves();
         let mut voters = halves.into_iter().flatten();
         if voters.all(|&id| next.votes(id)) {
-            return end;
+            return end; // the change removes no voter
         }
         // The highest index such that, in at least one half, every majority includes a remaining voter that holds this index.
         let on_remaining_voters = halves
@@ -226,7 +231,7 @@ impl Group {
         // 2. An older entry that follows the change is committed.
         // 3. The removed voter helps to elect a log with a later term, which has the change but not that entry.
         if self.log.term(on_remaining_voters) != Some(self.hard_state.term) {
-            return index;
+            return index; // the change itself may commit, but no later entry
         }
         on_remaining_voters.max(index)
     }
@@ -245,7 +250,7 @@ impl Group {
     ) -> bool {
         let all = next.all();
         let mut data_voters = all.iter().filter(|&&id| next.may_lead(id));
-        index <= self.log.commit()
+        index <= self.log.commit() // a committed change cannot be held back
             || self.configuration.witnesses.is_empty() // every quorum has data then
             || data_voters.any(|&id| matched(id) >= index)
     }
@@ -279,6 +284,7 @@ impl Group {
             } else {
                 self.log.last()
             };
+            // Only the first append may be empty. Further ones follow while the peer lacks entries and its window has room.
             while wanted > Wanted::Nothing && self.send_append(to, peer, wanted, last, source) {
                 wanted = Wanted::Entries;
             }
@@ -330,12 +336,12 @@ impl Group {
         // in the usual case, in which the leader votes in both the current and the pending configuration.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
         let on_timely_data_voters = || {
-            let [older_last_index, _] = leader.recent_last_indexes;
+            let [older_last_index, _] = leader.recent_last_indexes; // the end of the log a few ticks ago
             let timely_data_voters = leader.peers.iter().filter(|(id, peer)| {
                 self.configuration.may_lead(**id) && peer.is_reachable_and_holds(older_last_index)
             });
             let lowest = timely_data_voters.map(|(_, peer)| peer.matched).min();
-            lowest.unwrap_or(self.log.last())
+            lowest.unwrap_or(self.log.last()) // without a timely voter, witnesses wait only for the leader's disk
         };
         let end = on_a_successor.unwrap_or_else(on_timely_data_voters);
         end.min(self.log.durable())
@@ -355,6 +361,8 @@ impl Group {
             return false;
         }
         let prev_index = peer.next.prev();
+        // A snapshot replaces the append in three cases: the peer has requested one, a read error has made its next entries
+        // unreadable, or they are compacted, so that the term at `prev_index` is unknown.
         let is_readable = peer.next > self.log.unreadable();
         let needs_snapshot = peer.state_missing.is_some() || !is_readable;
         let Some(prev_term) = self.log.term(prev_index).filter(|_| !needs_snapshot) else {
@@ -380,7 +388,8 @@ impl Group {
         if is_read_pending {
             peer.schedule(Wanted::Entries);
         }
-        if blocks.is_empty() && wanted < Wanted::Append {
+        let wants_only_entries = wanted < Wanted::Append;
+        if blocks.is_empty() && wants_only_entries {
             return false;
         }
         if self.configuration.witnesses.contains(&to) {
@@ -410,7 +419,7 @@ impl Group {
     }
 
     /// Returns the limit for log compaction. A peer that has responded within one election timeout needs the entries after this
-    /// index, either now or after the snapshot that it is receiving.
+    /// index, either now or after the snapshot that it is receiving. Without such a peer, the result is the largest index.
     pub fn needed_by_peers(&self) -> Index {
         let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))
@@ -421,7 +430,7 @@ impl Group {
         let now = if let Role::Leader(leader) = &self.role {
             leader.ticks
         } else {
-            0
+            0 // the value is unused, because only a leader tracks peers
         };
         let max_silent_ticks = u64::from(timeouts) * u64::from(self.limits.election_ticks);
         let peers = self.progress().map(|(_, peer)| peer);

@@ -39,13 +39,14 @@ impl Group {
         if !peer.recent_active || !peer.snapshot_retry.is_due(leader.ticks) {
             return false;
         }
-        // The peer continues with the entries after the snapshot, so all of those must be in this log.
-        let log_floor = self.log.state_floor();
+        // The peer continues with the entries after the snapshot, so this log must still be able to supply all of those.
+        // `state_floor` is the last index that it cannot supply, because that entry is compacted or unreadable.
+        let last_unavailable = self.log.state_floor();
         let min_index = match peer.state_missing {
-            // The peer has requested a snapshot at `requested_index` or later. It also needs the current membership, because an older
+            // The peer has requested a snapshot at index `requested` or later. It also needs the current membership, because an older
             // snapshot may date from before its node was removed and added again.
-            Some(requested_index) => requested_index.max(log_floor).max(self.membership.index),
-            None => log_floor,
+            Some(requested) => requested.max(last_unavailable).max(self.membership.index),
+            None => last_unavailable,
         };
         // The peer would refuse a snapshot whose membership omits it, or disagrees on whether it is a witness. In place of such a
         // snapshot, the leader asks `source` for one that includes the current membership.
@@ -93,32 +94,38 @@ impl Group {
             SnapshotOutcome::Sent => peer.snapshot_retry = Retry::default(),
             SnapshotOutcome::Failed => {
                 let draw = |range| self.rng.random_range(range);
-                // The delay before the first retry is based on the election timeout.
-                let (retry, interval) = (&mut peer.snapshot_retry, self.limits.election_ticks);
-                retry.on_failure(leader.ticks, interval, draw);
+                // The first retry follows after a random delay of up to one election timeout.
+                let initial_ticks = self.limits.election_ticks;
+                let retry = &mut peer.snapshot_retry;
+                retry.on_failure(leader.ticks, initial_ticks, draw);
             }
         }
         peer.on_snapshot_ended(outcome);
     }
 
-    /// Requests a snapshot from the leader. The request names the lowest acceptable index.
+    /// Requests a snapshot from the leader. The request names the lowest acceptable index. Index zero has a special meaning: the
+    /// sender is joining, and has no log.
+    ///
+    /// A joining replica that does not know its barrier yet requests the barrier instead.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
         let snapshot_request = |min_index| {
             Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from: min_index })
         };
-        let Some(barrier) = self.lifecycle.barrier() else {
-            // A replica without a barrier has joined already. It names at least index 1, because index zero tells the leader that the
-            // sender is joining and has no log.
+        // `barrier_state` exists for as long as the replica is joining. Its `entry` is the barrier's term and index, which is `None`
+        // until the group has responded.
+        let Some(barrier_state) = self.lifecycle.barrier() else {
+            // The replica is not joining, so it must not name index zero. Its own log must be able to continue after the snapshot.
             let min_index = self.log.state_floor().max(Index(1));
             return self.send(leader, snapshot_request(min_index));
         };
-        let is_barrier_known = barrier.entry.is_some();
+        let is_barrier_known = barrier_state.entry.is_some();
         if !is_barrier_known {
             return self.request_barrier([leader]);
         }
         // A replica that has declined a snapshot in this term asks for a newer one. The leader would otherwise send the same one again.
-        let declined = barrier.declined.filter(|(term, _)| *term == self.term());
-        let min_index = declined.map_or(Index::ZERO, |(_, index)| index.next());
+        let declined = barrier_state.declined;
+        let declined_in_term = declined.filter(|(term, _)| *term == self.term());
+        let min_index = declined_in_term.map_or(Index::ZERO, |(_, index)| index.next());
         self.send(leader, snapshot_request(min_index));
     }
 
@@ -135,13 +142,14 @@ impl Group {
             return;
         }
         let term = self.term();
-        if let Some(barrier) = self.lifecycle.barrier_mut()
-            && !barrier.is_covered_by(&snapshot)
+        // A joining replica declines the snapshot if it does not know its barrier yet, or if the snapshot does not cover it.
+        if let Some(barrier_state) = self.lifecycle.barrier_mut()
+            && !barrier_state.is_covered_by(&snapshot)
         {
-            let is_barrier_known = barrier.entry.is_some();
+            let is_barrier_known = barrier_state.entry.is_some();
             if is_barrier_known {
                 // The snapshot is too old. Recording it makes the next request ask for a newer one.
-                barrier.declined = barrier.declined.max(Some((term, snapshot.index)));
+                barrier_state.declined = barrier_state.declined.max(Some((term, snapshot.index)));
             }
             return self.request_snapshot(from);
         }
@@ -170,6 +178,7 @@ impl Group {
         // An index in the upper half of the `u64` range can only come from a faulty peer, and could overflow later.
         let is_plausible =
             index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
+        // A snapshot at or below the commit index is stale, unless the replica needs it for its state and the log continues after it.
         let restores_missing_state = self.log.needs_snapshot() && index >= self.log.state_floor();
         if (index <= self.log.commit() && !restores_missing_state) || !is_plausible {
             return;
@@ -193,7 +202,9 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        self.history.on_tail_replaced(); // adopts the leader's list of the log's past leaders, which reveals diverged logs
+        // `history` lists the leaders that wrote this log, in order to detect diverged logs. It must be told that the snapshot has
+        // replaced the log's tail, because its list may describe the discarded entries.
+        self.history.on_tail_replaced();
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write
         }

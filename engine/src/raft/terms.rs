@@ -49,14 +49,14 @@ impl Group {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
             return;
         }
-        // A replica is stopped once its group continues without it, and then ignores all messages. A replica that runs a quorum
-        // recovery ignores all members except the survivors.
+        // A stopped replica ignores all messages: its group has continued without it, or its data is being exported. A replica that
+        // runs a quorum recovery ignores all members except the survivors.
         if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
         // The logs are compared only if both nodes have an incarnation. The value 0 means that a node has none.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        // Two kinds of this replica's requests carry a nonce. The decoder needs the nonces to recognise the responses.
+        // This replica's `HistoryRequest` and `BarrierRequest` each carry a nonce, by which the decoder recognises the response.
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
             barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
@@ -116,7 +116,7 @@ impl Group {
             self.on_old_term(from, rpc);
             return false;
         }
-        term == self.hard_state.term || self.enter_newer_term(from, term, rpc)
+        term == self.hard_state.term || self.on_newer_term(from, term, rpc)
     }
 
     /// Calls the handler of a message that has passed all checks.
@@ -147,7 +147,7 @@ impl Group {
             // In each of the next two arms, both messages have the same wire form, so one handler covers both meanings.
             Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
-            // Each of these reports the sender's membership, and may include a summary of its log.
+            // Each of these reports the sender's membership, and may include a summary of its log with its commit index.
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
@@ -159,12 +159,13 @@ impl Group {
                     term,
                     &report.membership,
                     report.applied,
-                    // The sender may lack entries that this replica knows to be committed.
+                    // Only the comparison of the logs in `check_history` can prove that the sender has all committed entries.
                     PeerLog::MayLackCommittedEntries,
                 );
             }
             Rpc::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
-            // The checks before this function have already handled these. `StaleTerm` carries nothing but its term.
+            // `check_history` and `on_history_checked_message` handle the first three. `StaleTerm` carries nothing but its term, which
+            // `check_term` has handled.
             Rpc::HistoryRequest { .. }
             | Rpc::HistoryUnsupported
             | Rpc::BarrierResponse { .. }
@@ -204,12 +205,17 @@ impl Group {
     }
 
     /// Handles a message of a newer term. Returns whether the message still needs its handler.
-    fn enter_newer_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
+    ///
+    /// The replica adopts that term, except in the first three cases below. A pre-vote and its grant carry the term of a planned
+    /// election, which has not begun yet.
+    fn on_newer_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         match rpc {
             Rpc::PreVote(request) | Rpc::RequestVote(request)
                 if !request.transfer && self.leader_is_alive() =>
             {
-                false // thesis §4.2.3: a removed or partitioned server must not disrupt the group
+                // The request is ignored, because a removed or partitioned server must not disrupt the group (thesis §4.2.3). The
+                // candidate of a leadership transfer is exempt, because the leader has told it to campaign.
+                false
             }
             Rpc::PreVote(request) => {
                 self.on_pre_vote(from, term, *request); // a pre-vote changes no term (thesis §9.6)
@@ -319,7 +325,8 @@ impl Group {
             // 1. Other excluded members elect it in a higher term.
             // 2. A survivor restarts and follows it, which mixes two diverged logs.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
-            // These messages pass. A message of an older term changes nothing, and its sender learns the current term.
+            // A remaining message passes if its sender may be a new member, or if it is valid in any term. A message of an older term
+            // passes too: it changes nothing, and its sender learns the current term.
             _ if may_be_new_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }
@@ -333,6 +340,9 @@ impl Group {
     }
 
     /// Whether this replica's configuration may be out of date, so that a non-member could be a valid leader or candidate.
+    ///
+    /// Without check-quorum, the result is always true. A deposed leader may then keep sending heartbeats, so this replica would
+    /// never count as leaderless.
     fn may_have_stale_configuration(&self) -> bool {
         self.is_joining()
             || self.log.may_hold_conf_change()

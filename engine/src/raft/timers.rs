@@ -73,14 +73,15 @@ impl Group {
             self.election.elapsed = 0;
             // A shortened timeout, such as the one after `on_peer_down`, doubles with each attempt until it is normal again. Otherwise
             // a single member that cannot reach the leader would send several pre-votes per second in each group.
-            if self.hard_state.term > Term::ZERO
-                && self.election.timeout < self.limits.election_ticks
-            {
+            // In a new group, the preferred leader keeps its short timeout.
+            let is_new_group = self.hard_state.term == Term::ZERO;
+            let is_shortened = self.election.timeout < self.limits.election_ticks;
+            if is_shortened && !is_new_group {
                 self.election.timeout *= 2;
             }
             self.campaign();
         }
-        // A replica forgets its leader even if it may not campaign now. Otherwise:
+        // A replica that is still a follower has not campaigned. It forgets its leader nevertheless. Otherwise:
         // 1. Each timeout resets `elapsed`, as a message from the leader would.
         // 2. The replica regards the leader as alive, and refuses to vote for other candidates.
         // An operator's recovery from a lost quorum would also be impossible on a replica that still names a dead leader.
@@ -92,7 +93,7 @@ impl Group {
     /// Restarts the timer with a new random timeout, which makes split votes rare (Raft §5.2).
     pub(super) fn reset_election_timer(&mut self) {
         self.election.elapsed = 0;
-        self.quiescence.leader = None;
+        self.quiescence.leader = None; // the replica no longer counts as quiesced by its leader
         let base = self.limits.election_ticks;
         self.election.timeout =
             if self.election.campaigns_first && self.hard_state.term == Term::ZERO {
@@ -104,8 +105,8 @@ impl Group {
 
     /// Returns the ticks for which this replica waits longer than one of rank 0.
     ///
-    /// The delay ends once the group has had no leader for this replica's longest timeout. The replicas before it have then
-    /// had their chance. Otherwise:
+    /// The delay drops to zero once the group has had no leader for this replica's longest timeout. The replicas that rank before
+    /// it have then had their chance. With a permanent delay:
     ///
     /// 1. A voter of rank 0 lacks entries, and does not know that this replica has become a voter. It campaigns without pre-vote.
     /// 2. This replica needs that voter's vote, and learns its term only from a refusal.
@@ -113,8 +114,10 @@ impl Group {
     fn priority_delay_ticks(&self) -> u32 {
         let base = self.limits.election_ticks;
         let delay = self.limits.election_priority * base;
-        let has_ended = self.leader.is_none() && self.election.leaderless_ticks >= 2 * base + delay;
-        if has_ended { 0 } else { delay }
+        let longest_timeout = || 2 * base + delay;
+        let is_long_leaderless =
+            self.leader.is_none() && self.election.leaderless_ticks >= longest_timeout();
+        if is_long_leaderless { 0 } else { delay }
     }
 
     /// Handles the transport's report that a peer's node is down.
@@ -149,8 +152,8 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // `group id % possible_leaders` selects the preferred leader. The order uses `group id / possible_leaders`, so that it is
-        // independent of that choice.
+        // The groups that the failed node has led should not all choose the same successor. `group id % possible_leaders` selects
+        // the preferred leader, so it tends to be equal for those groups. The order therefore uses `group id / possible_leaders`.
         let possible_leaders = candidates.len() + 1; // including the leader that is down
         let rotation = self.id.0 as usize / possible_leaders;
         let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);
@@ -169,12 +172,14 @@ impl Group {
     /// - Asking the group to record the id of this node's data directory (its incarnation).
     /// - Announcing the version of commands that this node supports.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
+        // `quiescence.leader` stays set after a quiescence, until the leader sends again or the election timer restarts.
+        let is_awake = self.quiescence.remaining_ticks == 0 && self.quiescence.leader.is_none();
+        let has_recent_leader = self.leader.is_some() && self.election.leaderless_ticks < ticks;
+        let would_time_out = self.election.elapsed.saturating_add(ticks) >= self.election.timeout;
         matches!(self.role, Role::Follower)
-            && self.leader.is_some()
-            && self.quiescence.remaining_ticks == 0
-            && self.quiescence.leader.is_none()
-            && self.election.leaderless_ticks < ticks
-            && self.election.elapsed.saturating_add(ticks) < self.election.timeout
+            && is_awake
+            && has_recent_leader
+            && !would_time_out
             && self.lifecycle.is_settled()
             && self.is_own_incarnation_recorded()
             && !self.must_announce_format()

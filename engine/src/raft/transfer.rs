@@ -26,15 +26,18 @@ impl Group {
         match &mut self.role {
             Role::Leader(leader) => {
                 let Some(peer) = leader.peers.get_mut(&to).filter(|_| may_lead) else {
+                    // `to` may not lead, or it is the leader itself, which is not among its own peers.
                     if to == self.node {
                         leader.transferee = None;
                     }
                     return;
                 };
-                if leader.transferee.replace(to) == Some(to) {
+                let previous_transferee = leader.transferee.replace(to);
+                if previous_transferee == Some(to) {
                     return; // this transfer is already in progress
                 }
-                // This field marks a transfer that the transferee itself has requested. `on_leadership_request` sets it after this call.
+                // `preferred_transferee` marks a transfer that the transferee itself has requested. The mark of an earlier transfer is
+                // cleared here. For such a request, the caller (`on_leadership_request`) sets it afterwards.
                 leader.preferred_transferee = None;
                 self.election.elapsed = 0; // on a leader, this counter also times the transfer
                 if peer.matched == last {
@@ -83,6 +86,7 @@ impl Group {
         let candidates =
             candidates.filter(|(id, peer)| self.configuration.may_lead(*id) && is_eligible(peer));
         let mut candidates: Vec<_> = candidates.map(|(id, peer)| (id, peer.matched)).collect();
+        // `checked_rem` fails if there is no candidate. Among equal logs, `max_by_key` picks the last one, which the rotation changes.
         let steps = usize::try_from(rotation)
             .ok()?
             .checked_rem(candidates.len())?;
