@@ -87,7 +87,7 @@ pub struct RaftLog {
     truncate_from: Option<Index>,
     /// For the next write: the last index to compact.
     compact_to: Option<Index>,
-    /// For the next write: the index and term of an installed snapshot, which replaces all stored entries.
+    /// For the next write: the index and term of an installed snapshot. The stored log is discarded, and begins anew after it.
     restart_after: Option<(Index, Term)>,
     /// The index of an installed snapshot that the state machine has not restored yet.
     restoring_snapshot: Option<Index>,
@@ -103,8 +103,8 @@ pub struct RaftLog {
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those in unscanned entries.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// The progress of the scan, as (last scanned index, last index from before the restart). The unapplied entries after the first
-    /// index and up to the second are unscanned.
+    /// The pair `(last_scanned, scan_end)`. The unapplied entries after `last_scanned` and up to `scan_end` are unscanned.
+    /// `scan_end` starts as the last index that was restored from storage.
     unscanned: (Index, Index),
     /// The number of truncations and snapshot installations.
     rewrites: u64,
@@ -113,9 +113,8 @@ pub struct RaftLog {
 impl RaftLog {
     /// Creates the log from its stored state.
     ///
-    /// `applied` is the state machine's applied index. Only committed entries are applied, so it may raise the stored commit index.
-    /// If it precedes the start of the log, the state machine has lost data that the log cannot rebuild. A peer must then send a
-    /// snapshot.
+    /// `applied` is the state machine's applied index. If it is below the last compacted index, the state machine has lost data
+    /// that the log cannot rebuild. A peer must then send a snapshot.
     pub fn restore(
         stored: &StoredGroup,
         applied: Index,
@@ -131,6 +130,7 @@ impl RaftLog {
             applied <= last,
             "applied {applied} beyond the durable log's end {last}"
         );
+        // Applied and compacted entries are committed, even if the stored commit index is lower.
         let commit = stored
             .hard_state
             .commit
@@ -224,8 +224,8 @@ impl RaftLog {
         if index < self.compacted_index() || index > self.last {
             return None;
         }
-        let run = self.terms.partition_point(|&(first, _)| first <= index);
-        let (_, term) = self.terms[run - 1];
+        let next_run = self.terms.partition_point(|&(first, _)| first <= index);
+        let (_, term) = self.terms[next_run - 1];
         Some(term)
     }
 
@@ -236,9 +236,9 @@ impl RaftLog {
     pub fn find_conflict_by_term(&self, index: Index, term: Term) -> Index {
         let mut at = index.min(self.last);
         while at > self.compacted_index() && self.term(at).is_some_and(|own| own > term) {
-            let run = self.terms.partition_point(|&(first, _)| first <= at);
-            let (first, _) = self.terms[run - 1];
-            at = first.prev();
+            let next_run = self.terms.partition_point(|&(first, _)| first <= at);
+            let (run_start, _) = self.terms[next_run - 1];
+            at = run_start.prev();
         }
         at
     }
@@ -298,19 +298,20 @@ impl RaftLog {
     }
 
     /// Whether an append disagrees with this log about the term of a committed entry. The sender's log has then diverged.
-    /// `prev` is the index and term of the entry before `blocks`.
+    /// `prev` is the index and term of the entry before `blocks`. The check covers `prev` and the last committed entry of each block.
     pub(super) fn is_contradicted(&self, prev: (Index, Term), blocks: &[Block]) -> bool {
         let differs = |(index, term): (Index, Term)| {
             index <= self.commit && self.term(index).is_some_and(|own| own != term)
         };
-        let committed = blocks
+        let committed_blocks = blocks
             .iter()
             .take_while(|block| block.first() <= self.commit);
-        let ends = committed.map(|block| (block.last().min(self.commit), block.term()));
+        let ends = committed_blocks.map(|block| (block.last().min(self.commit), block.term()));
         std::iter::once(prev).chain(ends).any(differs)
     }
 
-    /// Returns the first index in the block at which this log has no entry, or an entry of another term.
+    /// Returns the first index in the block at which this log has no entry, or an entry of another term. Compacted entries
+    /// are committed, so they count as present.
     fn first_missing_index(&self, block: &Block) -> Option<Index> {
         let mut at = block.first();
         while at <= block.last() {
@@ -322,7 +323,8 @@ impl RaftLog {
         None
     }
 
-    /// Deletes the entries from `from` on. The caller must also lower the last index that it has recorded for each write in progress.
+    /// Deletes the entries from `from` on. The caller must also call `Group::on_truncate`, so that a write in progress does not mark
+    /// their replacements as durable.
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
@@ -339,14 +341,14 @@ impl RaftLog {
         self.unwritten = blocks_before(&self.unwritten, from);
         self.conf_changes.retain(|(index, _)| *index < from);
         if from <= self.unreadable {
-            self.unreadable = Index::ZERO;
+            self.unreadable = Index::ZERO; // that entry is deleted
         }
         let (_, scan_end) = &mut self.unscanned;
         *scan_end = self.last.min(*scan_end);
         self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
     }
 
-    /// Starts a new run in `terms` if the entry at `index` begins a term.
+    /// Starts a new run in `terms` if the entry at `index` begins a term, or is the only entry in the log.
     fn record_term(&mut self, index: Index, term: Term) {
         assert!(self.last_term() <= term, "terms in a log never fall"); // Raft §5.3
         if self.last_term() != term || self.terms.is_empty() {
@@ -384,7 +386,8 @@ impl RaftLog {
     /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
     /// state machine has lost its data.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
-        // The first condition finds a committed, unscanned entry after `in_force`. The second finds a known change.
+        // Both conditions search the committed entries after `in_force`. The first finds an unscanned entry: one that is unapplied,
+        // after `last_scanned` (`unscanned.0`), and at most `scan_end` (`unscanned.1`). The second finds a known change.
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
             || changes.any(|&(index, _)| in_force < index && index <= self.commit)
@@ -416,9 +419,9 @@ impl RaftLog {
         let (mut last_scanned, scan_end) = self.unscanned;
         let end = scan_end.min(self.last);
         while self.has_unscanned_entries() {
-            let skipped = self.applied.max(self.compacted_index()).max(last_scanned);
-            let blocks = self.blocks(skipped.next(), end, SCAN_READ_BYTES, source)?;
-            let Some(last) = blocks.last().map(Block::last) else {
+            let last_skipped = self.applied.max(self.compacted_index()).max(last_scanned);
+            let blocks = self.blocks(last_skipped.next(), end, SCAN_READ_BYTES, source)?;
+            let Some(last_read) = blocks.last().map(Block::last) else {
                 break; // a read is in progress, and the caller calls again when it completes
             };
             for (index, change) in blocks.iter().flat_map(changes_in) {
@@ -427,7 +430,7 @@ impl RaftLog {
                     .partition_point(|(known, _)| *known < index);
                 self.conf_changes.insert(at, (index, change));
             }
-            last_scanned = last;
+            last_scanned = last_read;
             self.unscanned = (last_scanned, scan_end);
         }
         Ok(())
@@ -493,6 +496,7 @@ impl RaftLog {
         if self.unreadable <= index {
             self.unreadable = Index::ZERO;
         }
+        // The first run is fully compacted if the second run starts at or before the first remaining entry.
         while self
             .terms
             .get(1)
@@ -554,8 +558,8 @@ impl RaftLog {
 
     /// Drops the oldest blocks while the cache exceeds its limit. Blocks stay until they are durable and queued for applying.
     fn trim_cache(&mut self) {
-        let done = self.durable.min(self.applying);
-        while self.cache.bytes() > self.cache_limit && self.cache.drop_first(done) {}
+        let last_droppable = self.durable.min(self.applying);
+        while self.cache.bytes() > self.cache_limit && self.cache.drop_first(last_droppable) {}
     }
 
     /// Drops the cached entries that are durable, are queued for applying, and have an index of at most `acknowledged`. A leader
@@ -563,8 +567,8 @@ impl RaftLog {
     ///
     /// An idle group would otherwise keep its last entries in memory forever. Later reads use the storage layer's shared cache.
     pub fn release(&mut self, acknowledged: Index) -> usize {
-        let done = self.durable.min(self.applying).min(acknowledged);
-        while self.cache.drop_first(done) {}
+        let last_droppable = self.durable.min(self.applying).min(acknowledged);
+        while self.cache.drop_first(last_droppable) {}
         self.cache.bytes()
     }
 

@@ -72,7 +72,8 @@ pub struct Membership {
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
     /// left the group and joined again. See [`super::extensions::incarnation`].
     pub incarnations: BTreeMap<NodeId, u64>,
-    /// The versions (formats) of the state machine's commands that the members support, and the version that the group uses.
+    /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
+    /// commands. It is unrelated to the version of the membership's own encoding.
     ///
     /// `Formats` also has two private fields that are unrelated to formats, `founders` and `history_summary`. They are kept there
     /// because `Membership` cannot gain a field without breaking its released API. [`Membership::encode`] describes them.
@@ -135,8 +136,8 @@ impl Membership {
 
     /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
     ///
-    /// Two optional items are added, in a form that earlier releases skip (`compat/notes.rs`). `founders` has digests of the
-    /// initial members, and `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
+    /// Two optional items are stored as extra member records, which earlier releases skip (`compat/notes.rs`). `founders` has digests
+    /// of the initial members, and `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let has_formats = self.formats != Formats::default();
@@ -168,7 +169,7 @@ impl Membership {
     /// Reads what [`Membership::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let malformed = |_| MembershipError::Malformed;
-        // The optional items are stored as extra member records. `take_members` below skips them.
+        // Each `read` searches the member records for its optional item, and does not advance `bytes`.
         let mut formats = Formats {
             founders: Founders::read(bytes),
             history_summary: AttachedSummary::read(bytes),
@@ -180,6 +181,7 @@ impl Membership {
         }
         let index = Index(bytes.try_get_u64_le().map_err(malformed)?);
         let members = take_members(&mut bytes)?;
+        // The kind of configuration: 0 is simple, 1 is joint, and 2 is joint with `auto_leave`.
         let joint = match bytes.try_get_u8().map_err(malformed)? {
             0 => None,
             kind @ (1 | 2) => Some(Joint {
@@ -219,6 +221,7 @@ impl Membership {
                 .filter(move |(_, member)| member.role == role)
         };
         let is_outgoing_voter = |id: &NodeId| outgoing.contains_key(id);
+        // A voter that becomes a learner keeps its vote until the joint configuration ends, so it goes into `learners_next`.
         let (learners_next, learners) = with_role(MemberRole::Learner)
             .map(|(&id, _)| id)
             .partition(is_outgoing_voter);
@@ -226,7 +229,7 @@ impl Membership {
             .members
             .iter()
             .filter(|(_, member)| member.role.votes());
-        let witness =
+        let id_if_witness =
             |(&id, member): (&NodeId, &Member)| (member.role == MemberRole::Witness).then_some(id);
         Configuration {
             voters: voters.map(|(&id, _)| id).collect(),
@@ -237,7 +240,7 @@ impl Membership {
                 .members
                 .iter()
                 .chain(outgoing)
-                .filter_map(witness)
+                .filter_map(id_if_witness)
                 .collect(),
             auto_leave: self.joint.as_ref().is_some_and(|joint| joint.auto_leave),
         }
@@ -302,7 +305,7 @@ impl std::fmt::Display for DataMembers {
 /// The sets of members from which quorums are formed.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Configuration {
-    /// The voters, including witnesses. In a joint configuration, this is the incoming half.
+    /// The members with a vote, whose role is `Voter` or `Witness`. In a joint configuration, this is the incoming half.
     pub voters: BTreeSet<NodeId>,
     /// The voters of the outgoing half. It is empty unless the configuration is joint (Raft §6).
     pub outgoing: BTreeSet<NodeId>,
@@ -365,7 +368,8 @@ impl SharedMemberships {
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
-        // `Membership`'s equality ignores `founders` (the digests of the initial members). The copy is used only if they match too.
+        // `Membership`'s equality ignores `founders` (the digests of the initial members), so the shared copy may have other digests.
+        // The replica then keeps its own membership.
         if shared.formats.founders.digests == replica.membership.formats.founders.digests {
             replica.membership = shared;
         }
@@ -393,8 +397,8 @@ pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     put_address(out, &member.address);
 }
 
-/// Reads what [`put_members`] wrote. A record replaces an earlier one with the same id. [`crate::compat::notes`] relies on that to
-/// hide additional data from earlier releases.
+/// Reads what [`put_members`] wrote. A record replaces an earlier one with the same id. The record of an optional item is skipped in
+/// this way, because it has the id of a member whose real record follows ([`crate::compat::notes`]).
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let malformed = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();
@@ -439,7 +443,7 @@ pub(super) fn take_incarnations(
         let id = NodeId::new(id).ok_or(MembershipError::Malformed)?;
         let incarnation = bytes.try_get_u64_le().map_err(malformed)?;
         if incarnation == 0 {
-            return Err(MembershipError::Malformed);
+            return Err(MembershipError::Malformed); // 0 means "unknown", which is never recorded
         }
         incarnations.insert(id, incarnation);
     }

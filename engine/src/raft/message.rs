@@ -54,7 +54,7 @@ pub enum Message {
     RequestVoteResponse {
         /// Whether the sender has granted its vote.
         granted: bool,
-        /// The last index in the request, which identifies the log that the vote is for. Without this field:
+        /// The `last_index` of the request. The candidate counts the vote only for the log that it identifies. Otherwise:
         ///
         /// 1. A candidate requests votes before its own write is durable, and a voter grants one.
         /// 2. The candidate crashes, and loses its term and the tail of its log.
@@ -91,7 +91,7 @@ pub enum Message {
     },
     /// Announces that the group is idle, and that the leader pauses its heartbeats. See [`super::extensions::quiescence`].
     Rest {
-        /// The leader's commit index, which the receiver is known to hold.
+        /// The leader's commit index. The receiver is known to hold the log up to it.
         commit: Index,
         /// The length of the pause, in the leader's ticks.
         ticks: u32,
@@ -134,7 +134,7 @@ pub enum Message {
         first_request: u64,
         /// The number of consecutive proposals that this response covers.
         count: u32,
-        /// The index of the first proposal, which was appended in the envelope's term, or the reason why all were refused.
+        /// The index of the first proposal's entry, or the reason why all were refused. The entries have the envelope's term.
         outcome: Result<Index, Refusal>,
     },
     /// A follower asks the leader for a read index (thesis §6.4).
@@ -151,7 +151,7 @@ pub enum Message {
     },
     /// Asks whether the sender is still a member. See [`super::extensions::removal`].
     ///
-    /// This variant has a second use: it wakes an idle receiver, which ends the pause after a [`Message::Rest`].
+    /// This variant has a second use: it wakes the receiver from the pause that a [`Message::Rest`] has announced.
     AmIMember,
     /// Informs the receiver that it is no longer a member, in response to [`Message::AmIMember`]. The reported membership is
     /// durable before it is sent.
@@ -204,9 +204,9 @@ pub enum JoinRefusal {
 /// How the receiver treats the term of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// The leader of the term sends it, and the receiver follows that leader.
+    /// The message is valid only in its term, and makes the receiver follow the sender as the leader of that term.
     Leader,
-    /// The message is valid only in its term (Raft §5.1).
+    /// The message is valid only in its term (Raft §5.1). It does not make the receiver follow the sender.
     Term,
     /// The message is valid in any term, and does not change the receiver's term.
     AnyTerm,
@@ -243,14 +243,14 @@ impl Message {
 
     /// Returns the size of the message's variable parts: commands, entries and members. The limits of message queues count this size.
     pub fn payload_bytes(&self) -> usize {
-        /// The memory that is counted for one member, excluding its host name, and for each further record about a member.
-        const MEMBER_BYTES: usize = 64;
-        let address_bytes = |address: &PeerAddress| MEMBER_BYTES + address.host.len();
+        /// The size that is counted for each record about a member, such as its address. A host name is counted in addition.
+        const RECORD_BYTES: usize = 64;
+        let address_bytes = |address: &PeerAddress| RECORD_BYTES + address.host.len();
         let membership_bytes = |membership: &Membership| {
             // A membership may record two more items for each member: its incarnation, and the command format that it supports.
             let records = membership.incarnations.len() + membership.formats.known.len();
             let addresses = membership.addresses().map(|(_, at)| address_bytes(at));
-            records * MEMBER_BYTES + addresses.sum::<usize>()
+            records * RECORD_BYTES + addresses.sum::<usize>()
         };
         match self {
             Self::InstallSnapshot { snapshot } => membership_bytes(&snapshot.membership),
@@ -259,7 +259,7 @@ impl Message {
             Self::ProposeConfChange { change, .. } => {
                 let records =
                     change.changes.len() + change.incarnations.len() + change.formats.len();
-                records * MEMBER_BYTES + change.addresses.values().map(address_bytes).sum::<usize>()
+                records * RECORD_BYTES + change.addresses.values().map(address_bytes).sum::<usize>()
             }
             Self::AppendEntries { blocks, .. } => blocks_bytes(blocks),
             Self::Propose { payloads, .. } => payloads.iter().map(|p| p.len() + LENGTH_BYTES).sum(),
@@ -282,7 +282,7 @@ impl Message {
         }
     }
 
-    /// Whether the message responds to a request of the receiver.
+    /// Whether the message is one of the `…Response` variants. `Removed` and `JoinRefused` do not count, although they answer requests.
     pub fn is_response(&self) -> bool {
         match self {
             Self::PreVoteResponse { .. }
@@ -345,8 +345,8 @@ pub enum AppendResponse {
     Rejected {
         /// The `prev_index` of the rejected append, by which the leader recognises a stale response.
         prev: Index,
-        /// The highest index at which the logs may match. The leader uses it to skip many conflicting entries at once. The term
-        /// of that entry is at most the append's `prev_term`.
+        /// The highest index at which the logs may match: the follower's last entry up to `prev` whose term is at most the append's
+        /// `prev_term`. The leader uses it to skip many conflicting entries at once.
         hint_index: Index,
         /// The term of the follower's entry at `hint_index`.
         hint_term: Term,
@@ -360,7 +360,7 @@ pub enum AppendResponse {
     },
     /// The follower needs a snapshot, whatever its log holds. It is joining, or the data of its state machine is lost or damaged.
     StateMissing {
-        /// The index that the snapshot must cover. Zero means that the follower has no log either.
+        /// The index that the snapshot must cover. Zero means that the follower is joining, and has no log.
         from: Index,
     },
 }

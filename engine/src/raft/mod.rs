@@ -148,7 +148,8 @@ pub struct Group {
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
     leader: Option<NodeId>,
-    /// The term and the last index of the latest append that matched this follower's log.
+    /// The leader's term and the last index of the latest append that matched this follower's log. They let the follower recognise an
+    /// append that only raises the commit index. They also serve `heartbeat_commit_limit`.
     matched: (Term, Index),
 
     // Membership (thesis ch. 4)
@@ -168,9 +169,9 @@ pub struct Group {
     driver: Driver,
     /// The source of all randomness, seeded by the caller.
     rng: SmallRng,
-    /// The consecutive reads of the log that have failed.
+    /// The number of consecutive failures to read entries from storage.
     failed_reads: u32,
-    /// A follower forwards proposals to the leader in batches. This is the size of the last queued batch ([`Rpc::Propose`]).
+    /// A follower forwards proposals to the leader in batches. This is the size in bytes of the last queued batch ([`Rpc::Propose`]).
     forwarded_bytes: usize,
     /// The effects of the steps since the last [`Group::take_effects`]. An idle group allocates none.
     effects: Option<Box<Effects>>,
@@ -214,7 +215,7 @@ impl Group {
     /// - `stored` has the hard state and the log. `description` has the stored membership, and the replica's `standing` in it:
     ///   for example member, joining, or quarantined ([`Standing::Lost`]).
     /// - `applied` is the last index that the state machine has applied.
-    /// - `first_candidate` marks the group's preferred leader, which campaigns at once if the group has never had a leader.
+    /// - `is_preferred_leader` makes the replica campaign at once if the group has never had a leader.
     /// - `seed` determines all random choices, such as election timeouts.
     pub fn restore(
         own: Identity,
@@ -222,7 +223,7 @@ impl Group {
         description: Description,
         applied: Index,
         limits: impl Into<Arc<Limits>>,
-        first_candidate: bool,
+        is_preferred_leader: bool,
         seed: u64,
     ) -> Self {
         let limits = limits.into();
@@ -235,11 +236,12 @@ impl Group {
         let stored_barrier = membership.stored_barrier();
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
+        // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
-        // An implausibly high term shows that the disk is damaged, so it also quarantines the replica.
         let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
+        // The random number is the nonce of the barrier request. Only a joining replica keeps a barrier from before the restart.
         if is_quarantined {
             lifecycle.await_membership(
                 Barrier::new(rng.random(), None),
@@ -255,8 +257,8 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // A joining or quarantined replica applies nothing until it gets a snapshot. The exception is a replica that was stored as
-            // quarantined (`Standing::Lost`) and still has a log: it keeps its state machine's data.
+            // The replica is joining or quarantined, and applies nothing until it gets a snapshot. The condition exempts one that was
+            // stored as quarantined (`Standing::Lost`) and still has a log. Such a replica keeps its state machine's data.
             log.mark_state_lost();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
@@ -278,14 +280,14 @@ impl Group {
             applied_conf_index: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {
-                // With read leases, a follower promises not to vote for one election timeout. Promises are not stored, so a restart
-                // counts as a new one. A replica without a term has never made a promise, so it starts with an expired one.
+                // With read leases, a follower promises to grant no vote during one election timeout. Promises are not stored, so a
+                // restart counts as a new promise (0 ticks old). A replica in term 0 has never made one, so it starts with an expired one.
                 promise_elapsed: if hard_state.term == Term::ZERO {
                     limits.election_ticks
                 } else {
                     0
                 },
-                campaigns_first: first_candidate,
+                campaigns_first: is_preferred_leader,
                 ..ElectionTimer::default()
             },
             writes: Writes {
@@ -316,12 +318,14 @@ impl Group {
             has_blank_voters: false,
         };
         group.reset_election_timer();
+        // Pre-vote and check-quorum keep an early campaign from deposing a working leader. A priority above 0 asks for a later
+        // campaign. With read leases (not `ReadMode::Index`), restarted peers would still refuse their votes.
         let may_campaign_early = limits.pre_vote
             && limits.check_quorum
             && limits.election_priority == 0
             && limits.reads == ReadMode::Index;
-        if first_candidate && hard_state.term > Term::ZERO && may_campaign_early {
-            // After a restart of all nodes, this elects a leader quickly, and spreads the leaders over the nodes.
+        if is_preferred_leader && hard_state.term > Term::ZERO && may_campaign_early {
+            // After a restart of all nodes, the short timeout elects a leader quickly, and spreads the leaders over the nodes.
             // If only this node was down, the pre-vote fails and shows the leader that the node is back.
             group.election.timeout = group.rng.random_range(RESTART_ELECTION_TICKS);
         }
@@ -554,12 +558,13 @@ impl Group {
 
     /// Cleans up before a leader steps down: wakes quiesced peers, and refuses the pending reads so that their clients retry.
     fn end_leadership(&mut self) {
-        self.wake_peers(|_, _| true);
+        self.wake_peers(|_, _| true); // selects all peers
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        // `transferred_away_in` keeps this replica from asking for the leadership back. It is not set for a transfer that the
-        // group's preferred leader has requested for itself (`preferred_transferee`).
+        // After a transfer, `transferred_away_in` keeps this replica from asking for the leadership back. Two transfers are exempt:
+        // - The target has requested it, in order to spread the leaders over the nodes (`preferred_transferee`).
+        // - This replica has had to give up the leadership, because it cannot apply entries.
         let has_transferred_leadership = leader.timeout_now_sent
             && leader.transferee.is_some()
             && leader.preferred_transferee.is_none();

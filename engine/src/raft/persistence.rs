@@ -43,11 +43,11 @@ impl Group {
         };
         let own_vote = self.take_own_vote();
         let has_install = (self.effects.as_ref()).is_some_and(|effects| effects.install.is_some());
-        // A candidate's own vote and the installation of a snapshot both continue when a write completes. They therefore need a
+        // A candidate counts its own vote, and a snapshot's installation proceeds, only when a write completes. Both therefore need a
         // write even if it is empty.
-        let is_needed = own_vote.is_some() || has_install;
+        let needs_completion = own_vote.is_some() || has_install;
         let has_new_term_or_vote = with_written_commit != self.writes.hard_state;
-        if !self.log.has_unwritten() && !has_new_term_or_vote && !is_needed {
+        if !self.log.has_unwritten() && !has_new_term_or_vote && !needs_completion {
             return;
         }
         let mut write = GroupWrite::new(self.id);
@@ -77,7 +77,7 @@ impl Group {
             .front()
             .is_some_and(|write| write.number <= number)
         {
-            let write = self.writes.pending.pop_front().expect("looked at");
+            let write = self.writes.pending.pop_front().expect("not empty");
             self.log.on_durable(write.last);
             if let Some(own) = write.own_vote {
                 self.on_own_vote_durable(own);
@@ -95,7 +95,9 @@ impl Group {
         !self.writes.pending.is_empty()
     }
 
-    /// Returns a hard state whose commit index covers all applied entries, or `None` if the written one covers them already.
+    /// Returns a hard state whose commit index covers the durable entries that were handed to the state machine. The result is `None`
+    /// if the written commit index covers them already.
+    ///
     /// The driver writes it at shutdown, so that the next start can apply these entries again even without a quorum.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
@@ -114,8 +116,8 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
-        // `history` identifies the leaders that wrote this log, in order to detect diverged logs. The log now continues with the
-        // leader's entries, so the replica adopts the leader's history.
+        // `history` lists the past leaders that wrote this log, in order to detect diverged logs. The current leader's entries replace
+        // the truncated ones, so the replica adopts that leader's list.
         self.history.on_tail_replaced();
     }
 
@@ -135,21 +137,23 @@ impl Group {
     /// that completion.
     pub(crate) fn awaits_disk(&self) -> bool {
         let (durable, configuration) = (self.log.durable(), &self.configuration);
-        durable < self.log.commit()
+        let is_commit_ahead_of_disk = durable < self.log.commit();
+        is_commit_ahead_of_disk
             || match &self.role {
+                // The driver sends a follower's votes and acknowledgements itself, without reporting the completion first.
                 Role::Follower => false,
                 Role::Leader(leader) => {
                     // The leader's own write matters in four cases:
                     // - It is the only voter.
                     // - Witnesses (voters without data) get an entry only after that write.
                     // - The group is recovering from a lost quorum, so a commit needs all remaining members (`survivors`).
-                    // - A peer has already stored more than the leader.
+                    // - A peer has already stored more than the leader, so the leader's copy may complete a quorum.
                     configuration.voters.len() < 2
                         || !configuration.witnesses.is_empty()
                         || leader.survivors.is_some()
                         || leader.peers.values().any(|peer| peer.matched > durable)
                 }
-                Role::PreCandidate(_) | Role::Candidate(_) => true,
+                Role::PreCandidate(_) | Role::Candidate(_) => true, // its own vote may be pending
             }
     }
 }

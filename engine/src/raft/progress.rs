@@ -75,16 +75,20 @@ pub struct Progress {
     pub state_missing: Option<Index>,
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     is_disk_full: bool,
-    /// Whether the peer has ignored a snapshot since it last accepted entries. It shows that by acknowledging index 0.
+    /// Whether the peer has declined a snapshot since it last accepted entries. A peer declines by acknowledging index 0.
     pub(super) has_declined_snapshot: bool,
-    /// Whether a snapshot transfer has just succeeded. The transfer uses its own connection, so a snapshot request that the peer has
-    /// sent during the transfer may still arrive. The next request is therefore ignored if it is that of a joining replica.
+    /// Whether a snapshot transfer has just succeeded. The next snapshot request is then ignored if it comes from a joining replica
+    /// (one that is new to the group). Otherwise:
+    ///
+    /// 1. The peer repeats its request during the transfer.
+    /// 2. The transfer has its own connection, and ends before that request arrives.
+    /// 3. The leader sends a second snapshot.
     expects_stale_request: bool,
     /// The backoff after failed snapshot transfers.
     pub snapshot_retry: Retry,
     /// The highest commit index that was sent to the peer.
     sent_commit: Index,
-    /// The highest index whose commit a client of the peer waits for, after the peer has forwarded that client's proposal or read.
+    /// The commit index that the peer's clients wait for. The peer has forwarded their proposals or reads to the leader.
     client_awaited_commit: Index,
     /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
@@ -169,7 +173,7 @@ impl Progress {
     /// check does not depose the leader before the peer can respond.
     pub fn joined(last: Index) -> Self {
         Self {
-            next: last.max(Index(1)),
+            next: last.max(Index(1)), // the first probe carries the last entry, so it is not empty
             recent_active: true,
             ..Self::new(last)
         }
@@ -193,7 +197,8 @@ impl Progress {
         self.last_response_tick = Some(tick);
     }
 
-    /// Excludes `ticks` from the time since the peer's last response, because the idle group had paused its heartbeats for them.
+    /// Excludes `ticks` from the time since the peer's last response, because the idle group sent no heartbeats during them.
+    /// The ticks still count for a peer that is cut off.
     pub(crate) fn on_ticks_skipped(&mut self, ticks: u32) {
         if self.reachability == Reachability::Reachable {
             self.last_response_tick = self
@@ -227,7 +232,8 @@ impl Progress {
         self.reachability == Reachability::Reachable && self.matched >= end
     }
 
-    /// Whether the peer needs no snapshot, and is at most `max_lag` entries behind `commit`. A learner needs this to be promoted.
+    /// Whether the peer needs no snapshot, has acknowledged an entry, and is at most `max_lag` entries behind `commit`. A learner is
+    /// promoted only under this condition.
     pub(crate) fn is_within_lag(&self, commit: Index, max_lag: u64) -> bool {
         let has_data =
             self.state_missing.is_none() && !matches!(self.state, ProgressState::Snapshot(_));
@@ -241,12 +247,14 @@ impl Progress {
             ProgressState::Snapshot(index) => Some(index),
             ProgressState::Probe | ProgressState::Replicate if self.state_missing.is_some() => None,
             ProgressState::Replicate => Some(self.matched),
+            // A probe assumes that the peer has the entries before `next`, although `matched` may still be zero.
             ProgressState::Probe => Some(self.matched.max(self.next.prev())),
         }
     }
 
     /// Whether the peer is receiving a snapshot, has requested one, or would need one if the log were compacted up to `floor`.
     pub(crate) fn awaits_snapshot(&self, floor: Index) -> bool {
+        // `needed` returns `None` for a peer that has requested a snapshot, and `None` is less than any `Some`.
         matches!(self.state, ProgressState::Snapshot(_)) || self.needed() < Some(floor)
     }
 
@@ -275,6 +283,7 @@ impl Progress {
     pub fn on_sent(&mut self, last: Option<Index>, bytes: usize, commit: Index, window: Window) {
         self.sent_commit = commit;
         match self.state {
+            // A probe with entries waits for its response. An empty one does so only if the peer's disk is full.
             ProgressState::Probe => self.paused |= last.is_some() || self.is_disk_full,
             ProgressState::Replicate => {
                 if let Some(last) = last {
@@ -303,8 +312,8 @@ impl Progress {
         self.client_awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer should be sent a newer commit index at once. That is the case if one of its clients waits for it, or if the
-    /// last commit index sent to it is below `urgent_commit`. All peers must learn of commits up to that index without delay.
+    /// Whether the peer should be sent a newer commit index at once. All peers must learn of commits up to `urgent_commit` without
+    /// delay. This peer must also learn of the commits that its clients wait for.
     pub(super) fn needs_commit_at_once(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.client_awaited_commit.max(urgent_commit)
     }
@@ -314,24 +323,26 @@ impl Progress {
         commit > self.sent_commit && self.sent_commit < self.next.prev()
     }
 
-    /// Handles an acknowledgement up to `last`. `first` is the leader's first index. Returns whether the progress has changed.
-    pub fn on_accepted(&mut self, last: Index, first: Index) -> bool {
-        let has_changed = last > self.matched;
+    /// Handles an acknowledgement up to `last`. `leader_first` is the first index in the leader's log.
+    /// Returns whether `matched` has risen, or the peer has entered `Replicate`.
+    pub fn on_accepted(&mut self, last: Index, leader_first: Index) -> bool {
+        let has_risen = last > self.matched;
         self.is_disk_full = false;
         self.has_declined_snapshot = false;
         self.expects_stale_request = false;
-        if has_changed {
+        if has_risen {
             self.matched = last;
             self.next = self.next.max(last.next());
             self.paused = false;
         }
         match self.state {
-            ProgressState::Probe if has_changed || self.matched == last => self.become_replicate(),
-            ProgressState::Snapshot(_) if has_changed && self.matched.next() >= first => {
+            // An acknowledgement of exactly `matched` also shows where the logs match. Only a lower one is stale.
+            ProgressState::Probe if has_risen || self.matched == last => self.become_replicate(),
+            ProgressState::Snapshot(_) if has_risen && self.matched.next() >= leader_first => {
                 // The peer can continue from the leader's log, with or without the snapshot.
                 self.become_replicate();
             }
-            ProgressState::Replicate if has_changed => {
+            ProgressState::Replicate if has_risen => {
                 while self
                     .inflight
                     .front()
@@ -341,7 +352,7 @@ impl Progress {
                 }
             }
             ProgressState::Probe | ProgressState::Snapshot(_) | ProgressState::Replicate => {
-                return has_changed;
+                return has_risen;
             }
         }
         true
@@ -352,12 +363,12 @@ impl Progress {
         if matches!(self.state, ProgressState::Snapshot(_)) {
             return false;
         }
-        let has_changed = last > self.matched;
+        let has_risen = last > self.matched;
         self.matched = self.matched.max(last);
         self.become_probe();
         self.is_disk_full = true;
         self.paused = true;
-        has_changed
+        has_risen
     }
 
     /// Handles the rejection of the append after `prev`, and lowers `next` (Raft §5.3). The logs may match up to `hint`.
@@ -373,6 +384,7 @@ impl Progress {
         if prev != self.next.prev() {
             return false; // stale: it is not for the current probe
         }
+        // The next probe starts at least one entry earlier, or right after `hint` if that is lower. It never repeats matched entries.
         self.next = prev.min(hint.next()).max(self.matched.next());
         self.lower_sent_commit();
         self.paused = false;
@@ -402,10 +414,10 @@ impl Progress {
     /// another dropped append while a peer is down.
     pub fn on_unsent(&mut self, prev: Index) {
         if self.state == ProgressState::Replicate {
-            let first = prev.max(self.matched).next();
-            self.next = self.next.min(first);
+            let first_unsent = prev.max(self.matched).next();
+            self.next = self.next.min(first_unsent);
             while let Some(&(last, bytes)) = self.inflight.back()
-                && last >= first
+                && last >= first_unsent
             {
                 self.inflight.pop_back();
                 self.inflight_bytes -= bytes;

@@ -37,7 +37,7 @@ impl Group {
         let bytes = payload.len() + FORWARDED_OVERHEAD_BYTES;
         let max_bytes = self.limits.append_bytes;
         let effects = self.effects.as_mut();
-        // The command joins the last queued message, if that forwards the preceding request to the same leader and has room.
+        // The command is added to the last queued message, if that forwards the preceding request to the same leader and has room.
         if let Some(last) = effects.and_then(|effects| effects.send.last_mut())
             && let Message::Propose {
                 first_request,
@@ -126,7 +126,7 @@ impl Group {
         }
     }
 
-    /// Sends one response for each run of consecutive entries or equal refusals.
+    /// Sends one response for each run of outcomes. A run has either consecutive indexes, or refusals for the same reason.
     fn respond_to_forwarded(
         &mut self,
         from: NodeId,
@@ -138,21 +138,21 @@ impl Group {
             Ok(index) => *next == Ok(index.next()),
             Err(_) => one == next,
         };
-        let mut first_request = Some(first_request);
+        let mut next_request = Some(first_request); // `None` after an overflow
         for run in outcomes.chunk_by(continues_run) {
-            let (Some(first), Ok(count)) = (first_request, u32::try_from(run.len())) else {
+            let (Some(first), Ok(count)) = (next_request, u32::try_from(run.len())) else {
                 return; // only a faulty peer overflows the request number
             };
             self.send_propose_response(from, first, count, run[0]);
-            first_request = first.checked_add(u64::from(count));
+            next_request = first.checked_add(u64::from(count));
         }
     }
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// A change that sets `change.expected` is normally refused unless that equals the index of the current configuration. A peer's
-    /// request for its own removal may name a later index too. Such a peer may have lost its log, and then knows only a recent
-    /// commit index ([`super::extensions::quarantine`]).
+    /// A change with an `expected` index is refused unless that index equals `membership.index`. A peer that requests its own removal
+    /// may have lost its log, and then knows only a recent commit index ([`super::extensions::quarantine`]). A higher `expected` in
+    /// such a request is therefore lowered to `membership.index`, so that it passes the check.
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -177,7 +177,8 @@ impl Group {
     ) {
         if let Ok(first) = outcome {
             // A client of that peer waits for these entries, so the leader sends it the commit index as soon as they commit.
-            self.record_waiting_client(to, Index(first.0 + u64::from(count)).prev());
+            let last = Index(first.0 + u64::from(count)).prev();
+            self.record_waiting_client(to, last);
         }
         self.send(
             to,
@@ -202,7 +203,8 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            // A joining replica has no log, and uses this index as `ConfChange::expected` if it asks for its own removal.
+            // A replica that is still joining the group has no log. If it asks for its own removal, it uses this index as `expected`:
+            // see `on_forwarded_conf_change`.
             self.lifecycle.record_leader_index_if_joining(index);
         }
         for offset in 0..u64::from(count) {
@@ -227,6 +229,7 @@ impl Group {
     }
 
     /// Appends a proposal to a leader's log, and schedules its replication. Returns its index, or the reason for its refusal.
+    /// A leader that cannot serve yet, or no longer can, also refuses with `NoLeader`, which tells the client to retry.
     ///
     /// A leader accepts no commands while it leads a *quorum recovery*, in which an operator shrinks a group that has lost its quorum
     /// to the remaining members. `leader.survivors` is set during such a recovery.
@@ -251,9 +254,10 @@ impl Group {
         if leader.transferee.is_some() || leader.is_leaving {
             return Err(Refusal::Transferring); // the next leader must have the whole log (thesis §3.10)
         }
-        // `Room::Free` means that the node's log is neither full nor overloaded.
+        // A full or overloaded log refuses commands. Empty commands and configuration changes still pass: they are small, and a
+        // change may relieve the node.
         if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
-            return Err(Refusal::Busy); // configuration changes still pass: they are small, and may help
+            return Err(Refusal::Busy);
         }
         if self.log.has_unscanned_entries() {
             // After a restart, the log is first scanned for configuration changes, because one of them may remove this leader.
