@@ -32,8 +32,8 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable. The candidate's
-    /// own pre-vote stores nothing, and counts when all earlier writes are durable.
+    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable. A pre-vote has
+    /// nothing to store, so its write may be empty. An empty write completes when all earlier writes are durable.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -52,7 +52,7 @@ impl Candidate {
 /// A candidate's vote for itself, with the term in which it was cast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnVote {
-    /// The vote in a pre-vote.
+    /// The vote in a pre-vote. The term is the current one, not that of the planned election.
     Pre(Term),
     /// The vote in an election.
     Real(Term),
@@ -77,6 +77,7 @@ impl Group {
     ///
     /// Learners, witnesses (voters without data) and non-members never campaign. A voter waits while it installs a snapshot, and
     /// while its disk hangs. It must also apply all committed configuration changes first, as [`super::conf_change`] explains.
+    /// An election raises the term, so none can start from the highest possible term.
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
@@ -87,14 +88,14 @@ impl Group {
             && self.hard_state.term < Term(u64::MAX)
     }
 
-    /// Whether this replica is campaigning for a quorum recovery.
+    /// Whether this replica is campaigning for a quorum recovery. The winner keeps its list of survivors, but campaigns no longer.
     pub(super) fn is_recovery_candidate(&self) -> bool {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
 
     /// Whether this replica is a voter with data, and its phase (such as joining, or waiting for a snapshot) allows it to lead.
     pub(super) fn may_lead(&self) -> bool {
-        // A replica that has lost its state campaigns only as a last resort, after the other members have had time to win.
+        // A replica whose state machine has lost its data or has halted campaigns only after the other members have had time to win.
         let is_allowed = match self.phase().rights().leads {
             Leads::Never => false,
             Leads::AsLastResort => self.may_campaign_without_state(),
@@ -170,20 +171,19 @@ impl Group {
             self.on_vote_refused(from, request);
         }
         // If the leader is down and there are at most three voters, only the sender and this replica can succeed it.
-        if self.election.is_leader_down
-            && self.configuration.voters.len() <= 3
-            && !self.is_log_up_to_date(request)
-        {
+        let has_no_other_successor =
+            self.election.is_leader_down && self.configuration.voters.len() <= 3;
+        if has_no_other_successor && !self.is_candidate_up_to_date(request) {
             self.campaign(); // the sender lacks entries and cannot win, so this replica does not wait for its timeout
         }
     }
 
     /// Grants at most one vote per term, and only to a log that is at least as up to date as this one (Raft §5.2, §5.4.1).
     pub(super) fn on_request_vote(&mut self, from: NodeId, request: VoteRequest) {
-        let granted =
+        let may_vote =
             self.is_term_vote_available_to(from) && self.is_eligible_candidate(from, request);
-        // A promise to a leader forbids the vote, unless that leader has asked for the election.
-        let granted = granted && (request.transfer || !self.has_lease_promise());
+        // A promise to a leader forbids the vote, unless that leader has asked for the election (`transfer`).
+        let granted = may_vote && (request.transfer || !self.has_lease_promise());
         if granted {
             self.hard_state.vote = Some(from);
             self.reset_election_timer();
@@ -204,8 +204,9 @@ impl Group {
         }
         // A candidate cannot win if it needs this replica's vote and lacks entries. If that candidate uses no pre-vote, it keeps
         // raising the term, which would interrupt most of this replica's campaigns. This replica therefore campaigns at once.
-        let candidate_cannot_win =
-            self.configuration.is_in_every_quorum(self.node) && !self.is_log_up_to_date(request);
+        // It does so only with a pre-vote, which raises no term, and only if it disturbs no leader, quorum recovery or transfer.
+        let candidate_cannot_win = self.configuration.is_in_every_quorum(self.node)
+            && !self.is_candidate_up_to_date(request);
         if candidate_cannot_win
             && self.limits.pre_vote
             && self.leader.is_none()
@@ -218,19 +219,19 @@ impl Group {
 
     /// Whether this replica may vote for the candidate, apart from the rule of one vote per term.
     ///
-    /// The first two checks restrict a replica whose disk was wiped, or that is still joining. Such a replica may have forgotten
-    /// entries, so the candidate must also have applied a recent configuration. The third check is Raft §5.4.1.
+    /// The first two checks require that the candidate has applied a recent enough configuration. They are strictest on a replica
+    /// whose disk was wiped or that is still joining, because it may have forgotten entries. The third check is Raft §5.4.1.
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)
             && self.accepts_candidate_configuration(candidate, request.configuration)
-            && self.is_log_up_to_date(request)
+            && self.is_candidate_up_to_date(request)
     }
 
     /// Whether a candidate's log is at least as up to date as this replica's: by last term, then by length (Raft §5.4.1).
     ///
     /// A joining replica has no log, so it compares the candidate's log with its barrier instead.
     /// The barrier's term is compared too, because a quorum recovery may have put another entry at the same index.
-    fn is_log_up_to_date(&self, request: VoteRequest) -> bool {
+    fn is_candidate_up_to_date(&self, request: VoteRequest) -> bool {
         let own = (self.log.last_term(), self.log.last());
         (request.last_term, request.last_index) >= self.barrier().unwrap_or(own)
     }
@@ -271,8 +272,8 @@ impl Group {
         }
     }
 
-    /// Counts a vote response.
-    /// A grant counts only for the candidate's present log, and not for one that a crash has shortened since.
+    /// Counts a vote response. `last_index` and `last_term` are repeated from the request, and identify the log that the voter judged.
+    /// A grant counts only if that is still the candidate's log, which a crash may have shortened since. A refusal always counts.
     pub(super) fn on_vote_response(
         &mut self,
         from: NodeId,
@@ -308,8 +309,8 @@ impl Group {
             Role::Candidate(candidate) => (candidate, OwnVote::Real(term)),
             Role::Follower | Role::Leader(_) => return None,
         };
-        let is_queued = std::mem::replace(&mut candidate.is_own_vote_queued, true);
-        (!is_queued).then_some(own)
+        let was_queued = std::mem::replace(&mut candidate.is_own_vote_queued, true);
+        (!was_queued).then_some(own)
     }
 
     fn count_vote(&mut self, from: NodeId, granted: bool) {
@@ -330,7 +331,8 @@ impl Group {
         let result = joint_vote(self.configuration.halves(), |id| {
             candidate.votes.get(&id).copied()
         });
-        // The peers' votes may be a quorum by themselves, but a replica leads only once its own term is durable. Otherwise:
+        // The peers' votes may be a quorum by themselves, but a replica leads only once its own vote is counted, which shows that its
+        // term is durable. Otherwise:
         // 1. It wins term 1 and appends entry 1, which one peer receives.
         // 2. It crashes, and restarts in term 0.
         // 3. It wins term 1 again, and appends a different entry 1. The logs differ, and no consistency check can detect that.
@@ -341,7 +343,7 @@ impl Group {
                 self.become_candidate(/* transfer */ false);
             }
             (VoteResult::Won, _) if has_own_vote => self.become_leader(),
-            (VoteResult::Won | VoteResult::Pending, _) => {} // counted again with the next vote
+            (VoteResult::Won | VoteResult::Pending, _) => {} // undecided, or the own vote is not durable yet
         }
     }
 }

@@ -6,7 +6,7 @@
 //! appended. A leader appends the next change only after applying the previous one. Three rules make this safe:
 //!
 //! 1. The quorums of consecutive configurations overlap. A simple change adds or removes at most one voter (thesis §4.1). Any other
-//!    change passes through a joint configuration, which needs both majorities (Raft §6).
+//!    change passes through a joint configuration, which needs a majority of each *half*: the old voters and the new ones (Raft §6).
 //! 2. A candidate's log has at most one change that is not in effect. A leader appends change B only after applying change A, so
 //!    the message that carries B also has a commit index that covers A. A follower stores B and that commit index in one write,
 //!    and applies A before it campaigns.
@@ -30,11 +30,12 @@ use super::membership::{
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
+/// The encoding version of a change whose `formats` are empty.
 const ENCODING_VERSION: u8 = 2;
 /// The encoding version of a change that also carries [`ConfChange::formats`].
 const ENCODING_VERSION_WITH_FORMATS: u8 = 3;
 
-/// A change to one member.
+/// One step of a `ConfChange`, which concerns one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change {
     /// Makes the node a voter with data.
@@ -65,7 +66,8 @@ impl Change {
 /// The way in which a change moves from one configuration to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Transition {
-    /// A simple change if `changes` has one item, or only [`Change::Update`]s. Otherwise the same as [`Transition::Implicit`].
+    /// The steps in `ConfChange::changes` decide. No step ends a joint configuration. One step, or only [`Change::Update`]s, make a
+    /// simple change. Any other list is treated as with [`Transition::Implicit`].
     #[default]
     Auto,
     /// A joint configuration, which the leader leaves automatically.
@@ -79,7 +81,7 @@ pub enum Transition {
 pub struct ConfChange {
     /// Whether and how the change uses a joint configuration.
     pub transition: Transition,
-    /// The changes to members, applied in order.
+    /// The steps of the change, which are applied in order.
     pub changes: Vec<Change>,
     /// If set, the change is refused unless the current membership comes from the entry at this index ([`Membership::index`]).
     pub expected: Option<Index>,
@@ -97,12 +99,14 @@ pub struct ConfChange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages name the fields")]
 pub enum ChangeError {
+    /// Another change has taken effect first, so `ConfChange::expected` does not match.
     #[error("made for configuration {expected}, the present one is {present}")]
     Overtaken { expected: Index, present: Index },
     #[error("the joint configuration of an earlier change must be left first")]
     AlreadyJoint,
     #[error("there is no joint configuration to leave")]
     NotJoint,
+    /// The change would enter a joint configuration whose old half is empty.
     #[error("a group without voters cannot become joint")]
     NothingToLeave,
     #[error("no voter with data would be left")]
@@ -111,6 +115,7 @@ pub enum ChangeError {
     TooManyVoters,
     #[error("{0} members, at most {MAX_MEMBERS} are allowed")]
     TooManyMembers(usize),
+    /// The change would turn a witness into a member with data, or the reverse.
     #[error("node {0} must leave before it can change from or to a witness: its data would lack")]
     WitnessStays(NodeId),
 }
@@ -127,7 +132,7 @@ impl ConfChange {
 
     /// Whether the change needs no joint configuration. See [`Transition::Auto`].
     fn is_simple(&self) -> bool {
-        let is_update = |change: &Change| matches!(change, Change::Update(_));
+        let is_update = |step: &Change| matches!(step, Change::Update(_));
         self.transition == Transition::Auto
             && (self.changes.len() == 1 || self.changes.iter().all(is_update))
     }
@@ -154,8 +159,8 @@ impl ConfChange {
         // `u64::MAX` stands for `None`. No entry can have that index, because the log's entry format rejects it.
         out.put_u64_le(self.expected.map_or(u64::MAX, |index| index.0));
         out.put_u16_le(u16::try_from(self.changes.len()).expect("bounded by the members"));
-        for change in &self.changes {
-            let (kind, id) = match change {
+        for step in &self.changes {
+            let (kind, id) = match step {
                 Change::Voter(id) => (1, id),
                 Change::Learner(id) => (2, id),
                 Change::Witness(id) => (3, id),
@@ -256,11 +261,11 @@ impl Membership {
         next.index = index;
         self.update_incarnations(change, &mut next);
         // The group may use only a command format that all members with data support. Witnesses apply no commands.
-        // `outgoing` holds the voters of the old half of a joint configuration.
+        // The old half of a joint configuration (`outgoing`) counts too.
         let outgoing = next.joint.iter().flat_map(|joint| &joint.outgoing);
         let has_data = |member: &Member| member.role != MemberRole::Witness;
-        let data_members = next.members.iter().chain(outgoing);
-        let data_members = data_members
+        let all_members = next.members.iter().chain(outgoing);
+        let data_members = all_members
             .filter(|(_, member)| has_data(member))
             .map(|(&id, _)| id);
         next.formats = self.formats.changed(&change.formats, data_members);
@@ -276,14 +281,15 @@ impl Membership {
             let outgoing = next.joint.as_ref().map(|joint| &joint.outgoing);
             outgoing.is_some_and(|half| half.contains_key(id))
         };
-        // A member that one change removes and adds again counts as new, so its earlier incarnation is dropped.
+        // A member that one change removes and adds again counts as new, so its earlier incarnation is dropped. A voter of the old
+        // half never counts as new.
         let is_new = |id: &NodeId| {
-            let has_left = change.changes.contains(&Change::Remove(*id));
-            (has_left || !self.members.contains_key(id)) && !is_outgoing_voter(id)
+            let has_remove_step = change.changes.contains(&Change::Remove(*id));
+            (has_remove_step || !self.members.contains_key(id)) && !is_outgoing_voter(id)
         };
         let stays = |id: &NodeId| next.members.contains_key(id) || is_outgoing_voter(id);
-        let known = self.incarnations.iter();
-        let mut incarnations: BTreeMap<NodeId, u64> = known
+        let recorded = self.incarnations.iter();
+        let mut incarnations: BTreeMap<NodeId, u64> = recorded
             .filter(|(id, _)| stays(id) && !is_new(id))
             .map(|(&id, &incarnation)| (id, incarnation))
             .collect();
@@ -341,7 +347,7 @@ impl Membership {
         })
     }
 
-    /// Applies the changes to `members` in order, and checks the result.
+    /// Applies the steps of `change` to `members` in order, and checks the result.
     fn apply_changes(&mut self, change: &ConfChange) -> Result<(), ChangeError> {
         for &step in &change.changes {
             let role = match step {
@@ -392,7 +398,7 @@ impl Membership {
         let address = change.addresses.get(&id);
         match self.members.get_mut(&id) {
             None => {
-                // The change gives no address for the new member, so the member gets an empty one.
+                // A new member gets an empty address if the change has none for it.
                 let empty_address = PeerAddress {
                     host: String::new(),
                     port: 0,

@@ -41,8 +41,8 @@ pub trait Source {
         max_bytes: usize,
     ) -> Result<Vec<Block>, LogError>;
 
-    /// Returns the newest snapshot, if it covers the entry at `from`. If the result is `None`, the driver must create such a
-    /// snapshot.
+    /// Returns the newest snapshot, if its index is at least `from`. Otherwise the result is `None`, and the driver must create such
+    /// a snapshot for a later call.
     fn snapshot(&mut self, from: Index) -> Option<Snapshot>;
 }
 
@@ -78,7 +78,8 @@ pub enum Input {
     Tick,
     /// A reading of the monotonic clock, for read leases. Ticks do not suffice, because they stop while the process is paused.
     ///
-    /// The reading applies to the requests that follow this input. The driver must take it after those requests have arrived.
+    /// The driver first receives requests, then reads the clock, and then passes the reading followed by those requests.
+    /// A reading from before their arrival could make an expired lease look valid.
     Time(Moment),
     /// A message from a peer. Only its encoding has been validated.
     Message(Envelope),
@@ -91,8 +92,8 @@ pub enum Input {
     },
     /// A local client proposes a configuration change. The result is a [`ProposalOutcome`].
     ///
-    /// If the leader rejects the change, it appends an empty command instead.
-    /// The applied entry therefore shows whether the change was accepted.
+    /// If the leader rejects the change, it appends an empty command in its place. The outcome is then still `Appended`, so only the
+    /// applied entry shows whether the change was accepted.
     ProposeConfChange {
         /// The caller's request number, which must increase.
         request: u64,
@@ -106,14 +107,14 @@ pub enum Input {
     },
     /// The write with this number ([`Effects::write`]), and all before it, are on stable storage.
     Durable(u64),
-    /// The driver has reached this configuration change among the entries to apply. The change now takes effect.
+    /// The driver has reached the configuration change at this index among the entries to apply. The change now takes effect.
     ConfChange(Index, Box<ConfChange>),
     /// The state machine has applied all entries up to this index, or has restored a snapshot with this index.
     Applied(Index),
     /// The log may discard the entries up to this index, or up to the applied index if that is lower.
     Compact(Index),
-    /// `Wish(Some(desired))` makes the replica ask to join or to leave the group. It repeats that request until it succeeds.
-    /// `Wish(None)` cancels the request.
+    /// Sets the membership that this replica wants. With `Some`, the replica asks to join or to leave the group, and repeats that
+    /// request until it succeeds. `None` cancels the request.
     Wish(Option<DesiredMembership>),
     /// Starts the replica from another group's snapshot. It must be the first input of a new group.
     Import(Snapshot),
@@ -128,10 +129,12 @@ pub enum Input {
     Unsent(NodeId, Index),
     /// The snapshot with this index is damaged, and could not be restored.
     SnapshotLost(Index),
-    /// The state machine has lost its data for this group. `Some` names a local snapshot from which to rebuild the data. A snapshot
-    /// with index zero stands for the empty state. With `None`, a peer must send a snapshot.
+    /// The state machine has lost its data for this group. The value says from where the data is rebuilt:
+    ///
+    /// - `Some`: from this local snapshot. A snapshot with index zero stands for the empty state.
+    /// - `None`: from a snapshot that a peer must send.
     StateLost(Option<Snapshot>),
-    /// The state machine cannot apply the next entry, for example because a newer version wrote it.
+    /// The state machine cannot apply the next entry, for example because a newer version of the program wrote it.
     Halt,
     /// The stored entry at this index can no longer be read.
     Unreadable(Index),
@@ -144,7 +147,7 @@ pub enum Input {
 /// The immediate result of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProposalOutcome {
-    /// The leader has appended the proposal. It has succeeded once an entry of this term is applied at this index.
+    /// The leader has appended the proposal. The proposal has succeeded once the entry that is applied at `index` has `term`.
     Appended {
         /// The caller's request number.
         request: u64,
@@ -198,7 +201,7 @@ pub struct Effects {
     /// A write and its number. The driver stores the write atomically, and then reports the number with [`Input::Durable`].
     /// An empty write stores nothing, and is reported once all earlier writes are durable.
     pub write: Option<(u64, GroupWrite)>,
-    /// Messages to send at once, because they promise nothing about this replica's disk.
+    /// Messages to send at once, without waiting for `write`. They promise nothing about this replica's disk.
     ///
     /// A [`super::message::Message::InstallSnapshot`] travels with the snapshot's file, and [`Input::SnapshotSent`] reports the
     /// outcome. A snapshot for a witness (a voter that stores no data) has no file and needs no report.
@@ -220,8 +223,8 @@ pub struct Effects {
     pub leader: Option<(Term, Option<NodeId>)>,
     /// Newly learned addresses of nodes that the replica must reach, although its membership may not list them.
     pub learned: Vec<(NodeId, PeerAddress)>,
-    /// An entry that can no longer be read from the log. If it is already applied, a new local snapshot lets the log discard it.
-    /// Otherwise a peer must send a snapshot.
+    /// The index of an entry that can no longer be read from the log. If the entry is already applied, a new local snapshot lets the
+    /// log discard it. Otherwise a peer must send a snapshot.
     pub unreadable: Option<Index>,
     /// The reason why the group has refused this node's request to join.
     pub join_refused: Option<JoinRefusal>,

@@ -29,8 +29,8 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            // A joining replica is new to the group. It has no log yet, and must start from a snapshot. It only
-            // notes how far the leader has committed.
+            // A joining replica is new to the group. It has no log yet, and must start from a snapshot. It only notes the leader's
+            // commit index, by which it later recognises outdated reports of its removal.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
@@ -48,8 +48,8 @@ impl Group {
             self.reject_append(from, prev_index, prev_term);
             return;
         }
-        // A replica with a full disk refuses the entries, but still takes the commit index. A replica that is only overloaded accepts
-        // the entries, because the leader would just send them again.
+        // A replica with a full disk refuses an append that has client commands, but still takes its commit index. A replica that is
+        // only overloaded (`Room::Busy`) accepts the entries, because the leader would just send them again.
         let has_space = self.driver.log_space != Room::Full || has_only_control_entries(blocks);
         let blocks = if has_space { blocks } else { &[] };
         match self.log.accept(blocks) {
@@ -60,12 +60,14 @@ impl Group {
                 return;
             }
         }
+        // This log now matches the leader's up to `last`. Any later entries may be stale, so they are not committed or acknowledged.
         let last = blocks.last().map_or(prev_index, Block::last);
         // `self.matched` holds the leader's term and the last index of the latest matching append.
         let previous_match = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
         let has_new_commit = self.log.commit_to(commit.min(last));
         if has_new_commit && has_space && blocks.is_empty() && previous_match == self.matched {
-            // Only the commit index is new, so no response is needed. If the earlier acknowledgement was lost, the leader probes again.
+            // Only the commit index is new: the previous append has matched up to the same index, so no response is needed. If the
+            // acknowledgement of that append was lost, the leader probes again.
             return;
         }
         // A replica without state does not acknowledge a configuration change that removes the last voter with state, because no
@@ -84,7 +86,7 @@ impl Group {
     /// Rejects an append with a hint at where the logs may match. The leader can then skip whole terms (Raft §5.3).
     fn reject_append(&mut self, from: NodeId, prev_index: Index, prev_term: Term) {
         let hint_index = self.log.find_conflict_by_term(prev_index, prev_term);
-        let hint_term = self.log.term(hint_index).unwrap_or_default();
+        let hint_term = self.log.term(hint_index).unwrap_or_default(); // zero if the term is unknown
         let last = self.log.last();
         let response = AppendResponse::Rejected {
             prev: prev_index,
@@ -117,7 +119,7 @@ impl Group {
     /// The leader never sends a commit index above its match index for this follower, so the whole log is normally safe to commit.
     /// If this node's disk was wiped, however, that match index describes the lost log. The group detects a wipe once it has
     /// recorded the id of the node's data directory (its *incarnation*). Until then, only entries that an append of this leader
-    /// has matched are safe.
+    /// has matched are safe. `self.matched` has the term and the last index of the latest matching append.
     pub(super) fn heartbeat_commit_limit(&self) -> Index {
         let (term, last) = self.matched;
         if self.is_own_incarnation_recorded() {
@@ -125,22 +127,24 @@ impl Group {
         } else if term == self.hard_state.term {
             last.min(self.log.last())
         } else {
-            Index::ZERO
+            Index::ZERO // no append of this leader has matched yet
         }
     }
 
     /// Handles a heartbeat: resets the election timer, advances the commit index, and responds.
     ///
-    /// The response repeats `read_round`, by which the leader confirms its leadership for the reads that wait for that round.
+    /// `read_round` numbers the leader's rounds of heartbeats, and the response repeats it. The responses of a quorum confirm the
+    /// leadership for the reads that wait for that round.
     pub(super) fn on_heartbeat(&mut self, from: NodeId, commit: Index, read_round: u64) {
         if !self.follow(from) {
             return;
         }
-        self.lifecycle.record_leader_index_if_joining(Index::ZERO); // zero records only that a leader has made contact
+        // A joining replica notes that a leader has made contact. It keeps the highest index reported, so zero changes no earlier one.
+        self.lifecycle.record_leader_index_if_joining(Index::ZERO);
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // The leader's match index may describe a lost log. Acknowledging a lower index makes the leader send an append, which
-        // establishes how far this log matches.
+        // The limit has held the commit index back, because the leader's match index may describe a lost log. An acknowledgement
+        // below that match index makes the leader send an append, which shows how far this log matches and so raises the limit.
         if commit > commit_limit && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last);
@@ -162,15 +166,16 @@ impl Group {
     /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
     /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
-    /// With read leases (any read mode but `Index`), the response is also a promise to grant no vote during the next election timeout.
-    /// After a restart, a replica keeps that promise only if it finds a stored term. A replica without durable entries may not have
+    /// With read leases, the response is also a promise to grant no vote during the next election timeout. Promises are not stored,
+    /// so a restarted replica assumes that it has made one if it finds a stored term. A replica without durable entries may not have
     /// stored its term yet, so it responds only after its pending writes are durable.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
         }
         let response = Rpc::HeartbeatResponse { read_round };
-        if self.limits.reads != ReadMode::Index {
+        let uses_leases = self.limits.reads != ReadMode::Index;
+        if uses_leases {
             self.election.promise_elapsed = 0;
             if self.log.durable() == Index::ZERO {
                 return self.send_when_durable(leader, response);
@@ -191,7 +196,7 @@ impl Group {
             self.become_follower(self.hard_state.term, Some(from));
         }
         if self.election.is_leader_down {
-            self.reset_election_timer(); // `on_peer_down` has shortened the timeout
+            self.reset_election_timer(); // a report that the leader was down has shortened the timeout, so a normal one is drawn
         }
         self.election.is_leader_down = false;
         self.election.elapsed = 0;

@@ -9,12 +9,12 @@ impl Group {
     pub fn check_invariants(&self) -> Result<(), &'static str> {
         let (log, term) = (&self.log, self.hard_state.term);
         let leads = matches!(self.role, Role::Leader(_));
-        let has_campaigned = leads || matches!(self.role, Role::Candidate(_));
+        let is_candidate_or_leader = leads || matches!(self.role, Role::Candidate(_));
         // `applying` is the last entry that was queued for the state machine.
         let indexes = [log.applied(), log.applying(), log.commit(), log.last()];
-        // `writes.hard_state` has the term and the vote that were last submitted to the disk.
-        let keeps_vote =
-            self.writes.hard_state.vote.is_none() || self.writes.hard_state.vote == self.vote();
+        // `written` has the term and the vote that were last submitted to the disk.
+        let written = &self.writes.hard_state;
+        let keeps_written_vote = written.vote.is_none() || written.vote == self.vote();
         let mut members = self.membership.members.iter();
         let rules = [
             (indexes.is_sorted(), "applied <= applying <= commit <= last"),
@@ -23,18 +23,19 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                // A configuration change is applied ("followed") only if it is committed, or is already part of the membership.
+                // `applied_conf_index` is the last configuration change that was applied ("followed"). It exceeds the commit index only
+                // if it is the change that the current membership comes from.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),
             (
-                // A quarantined replica may have lost records on its disk, including its term.
+                // A replica is quarantined if its disk may have lost records, and the latest term may be among them.
                 log.last_term() <= term || self.is_quarantined(),
                 "no entry has a future term",
             ),
             (
-                self.writes.hard_state.term < term
-                    || (self.writes.hard_state.term == term && keeps_vote),
+                // The term never decreases, and a written vote changes only together with the term.
+                written.term < term || (written.term == term && keeps_written_vote),
                 "a written vote stays in its term",
             ),
             (
@@ -56,7 +57,7 @@ impl Group {
                 "only a leader names itself as the leader",
             ),
             (
-                !has_campaigned || self.vote() == Some(self.node),
+                !is_candidate_or_leader || self.vote() == Some(self.node),
                 "a candidate and a leader have their own vote",
             ),
             (
@@ -66,11 +67,12 @@ impl Group {
             (
                 // A replica does not count as a member while it is joining. It does not count either if the group has recorded
                 // another data directory (incarnation) for its node, as happens after a disk is wiped.
-                !has_campaigned
+                !is_candidate_or_leader
                     || (!self.is_joining() && self.report_of_other_incarnation().is_none()),
                 "only a counted member campaigns",
             ),
             (
+                // `progress` yields a leader's replication state for each peer, and nothing in other roles.
                 self.progress()
                     .all(|(id, _)| id != self.node && self.configuration.contains(id)),
                 "a leader replicates only to other members",

@@ -34,8 +34,9 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// A witness is sent an entry only after the voters with data have it, because a witness cannot pass its payload on. The leader stops
-/// waiting for a lagging voter after at least this many ticks, and at most twice as many.
+/// The minimum time for which appends to witnesses wait for a lagging voter. The maximum is twice as long.
+///
+/// A witness is sent an entry only after the voters with data have it, because a witness cannot pass the entry's payload on.
 pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
@@ -63,7 +64,7 @@ pub struct Leader {
     pub(super) survivors: Option<BTreeSet<NodeId>>,
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// The transferee, if it has requested the transfer itself because it is the group's preferred leader.
+    /// The transferee, if it has requested the transfer itself: as the group's preferred leader, or after an offer (`offered_to`).
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
@@ -101,7 +102,7 @@ pub struct Leader {
 impl Leader {
     /// Reserves `bytes` of the limit for unapplied proposals, after releasing the applied ones.
     ///
-    /// Any proposal fits while nothing is reserved, so one that exceeds the limit is not refused forever.
+    /// Any proposal fits while nothing is reserved, so that a proposal larger than the limit is not refused forever.
     /// An empty proposal always fits.
     pub(super) fn reserve_bytes(
         &mut self,
@@ -150,24 +151,24 @@ impl Leader {
         }
     }
 
-    /// Returns whether the heartbeats that are due can be skipped, because all peers were sent new entries since the last time.
+    /// Returns whether the heartbeats that are due can be skipped, because all peers were sent new entries since they were last due.
     ///
     /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
     /// response waits for a disk. Pending reads and read leases need heartbeat responses, so heartbeats are skipped only in
     /// `ReadMode::Index`, and only while no read waits. `last` is the log's last index.
     fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
-        let ticks = std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
+        // The count restarts from zero unless these heartbeats are skipped too.
+        let skipped_ticks =
+            std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
+        let was_sent_whole_log = |peer: &Progress| peer.next > last && !peer.is_paused();
         let is_skipped = has_grown
-            && ticks <= limits.election_ticks / 4
+            && skipped_ticks <= limits.election_ticks / 4
             && limits.reads == ReadMode::Index
             && !self.reads.has_open_round()
-            && self
-                .peers
-                .values()
-                .all(|peer| peer.next > last && !peer.is_paused());
+            && self.peers.values().all(was_sent_whole_log);
         if is_skipped {
-            self.skipped_heartbeat_ticks = ticks;
+            self.skipped_heartbeat_ticks = skipped_ticks;
         }
         is_skipped
     }
@@ -212,6 +213,7 @@ impl Group {
         peers.remove(&self.node);
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
+            // The change that added the peer is unknown, so the index of the current membership serves as its upper bound.
             progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
         }
         let mut leader = Leader {
@@ -246,7 +248,7 @@ impl Group {
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
-        self.election.campaigns_first = false;
+        self.election.campaigns_first = false; // a preferred leader's head start in a new group ends once it has led
         self.clear_transfer_record(); // an earlier transfer no longer keeps this replica from requesting the leadership
         self.reset_election_timer();
         self.set_leader(Some(self.node));
@@ -254,8 +256,8 @@ impl Group {
 
     /// Sets `is_leaving` if the pending configuration change removes this leader's vote, and the settings make it step down then.
     fn update_is_leaving(&mut self) {
-        let next = self.pending_configuration();
-        let loses_vote = next.is_some_and(|(_, next)| !next.votes(self.node));
+        let pending = self.pending_configuration();
+        let loses_vote = pending.is_some_and(|(_, next)| !next.votes(self.node));
         if let Role::Leader(leader) = &mut self.role {
             leader.is_leaving = loses_vote && self.limits.on_removal == OnRemoval::StepDown;
         }
@@ -292,7 +294,7 @@ impl Group {
             || may_lead_without_state
             || self.must_scan_before_acknowledging()
             || may_issue_barrier;
-        // `unreadable` is the last entry that cannot be read from the disk. The scan reads only the unapplied entries.
+        // The scan reads all unapplied entries, so the last entry that cannot be read from the disk (`unreadable`) must be applied.
         let can_scan = self.log.unreadable() <= self.log.applied();
         if !is_needed || !can_scan {
             return;
@@ -302,7 +304,7 @@ impl Group {
             return;
         }
         self.update_is_leaving();
-        self.maybe_commit();
+        self.maybe_commit(); // a leader's commits have waited for the scan
     }
 
     /// Runs the leader's timers: the quorum check once per election timeout, and the heartbeats. The leader also steps down if its
@@ -314,6 +316,7 @@ impl Group {
         if self.election.elapsed >= self.limits.election_ticks {
             self.election.elapsed = 0;
             let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
+            // A recovery has no quorum to check. It needs every survivor instead.
             let steps_down = if self.is_recovering() {
                 self.has_silent_survivor()
             } else {
@@ -338,6 +341,7 @@ impl Group {
         };
         leader.ticks += 1;
         if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
+            // The older sample advances, so witnesses may now be sent entries that have waited for a lagging voter.
             leader.recent_last_indexes = [leader.recent_last_indexes[1], self.log.last()];
             leader.schedule_entries(&self.configuration.witnesses);
         }
@@ -365,8 +369,9 @@ impl Group {
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
     ///
-    /// The result is false again once the survivors form a quorum, so that check-quorum applies. Otherwise a leader that then lost
-    /// a survivor would never step down, and would prevent another recovery.
+    /// That ends once enough lost members are removed for the survivors to form a quorum. `recovery_commit_limit` then returns
+    /// `None`, and check-quorum applies again. Otherwise a leader that then lost a survivor would never step down, and would prevent
+    /// another recovery.
     pub(super) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -386,19 +391,20 @@ impl Group {
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter does not count if a pending change removes it and it has declined this leader's snapshot. Its node may have deleted
-    /// the replica, and created a new one that asks to join. Such a replica keeps responding, but acknowledges no entries.
+    /// A voter does not count if a pending change takes its vote away and it has ignored this leader's snapshot. Its node may have
+    /// deleted the replica, and created a new one that asks to join. Such a replica keeps responding, but acknowledges no entries.
     fn check_quorum_active(&mut self) -> bool {
-        let next = self.pending_configuration();
-        let is_losing_vote = |id| next.as_ref().is_some_and(|(_, next)| !next.votes(id));
+        let pending = self.pending_configuration();
+        let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
         let Role::Leader(leader) = &mut self.role else {
             return false;
         };
         let node = self.node;
+        // The check is tallied like an election in which the active members vote yes. `None` would mean an outstanding vote.
         let is_active = |id| {
             let peer = leader.peers.get(&id);
-            let peer = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
-            Some(id == node || peer.is_some_and(|peer| peer.recent_active))
+            let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
+            Some(id == node || counted.is_some_and(|peer| peer.recent_active))
         };
         let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
         for (_, peer) in &mut leader.peers {
@@ -420,7 +426,7 @@ impl Group {
                 .reads
                 .note_time(self.driver.now, self.limits.election_ticks);
         }
-        let mut peers = std::mem::take(&mut leader.peers);
+        let mut peers = std::mem::take(&mut leader.peers); // moved out for the loop, because `send` borrows all of `self`
         for (&to, peer) in &mut peers {
             let commit = commit.min(peer.matched);
             peer.on_commit_sent(commit);
@@ -445,6 +451,7 @@ impl Group {
         };
         peer.on_response(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
+        // A round closes once a quorum has responded, so a voter whose response still counts for one is among the fastest.
         if leader.reads.counts_for_oldest_round(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);
         }

@@ -95,7 +95,7 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Only a candidate with a newer configuration than the one that excludes this incarnation
+    /// Only a candidate that has applied a newer configuration than the one that records another incarnation of this node
     /// ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
@@ -115,7 +115,7 @@ pub(crate) enum Leads {
 pub(crate) enum Deletion {
     /// The deletion has begun or ended.
     Begun,
-    /// The replica has no entries. Its node may delete it, unless a leader or a quorum depends on it.
+    /// The replica has no entries. Its node may delete it without the group's consent, unless it may already count as a member.
     OnRequest,
     /// A quorum must confirm that the group continues without the replica ([`super::extensions::removal`]).
     AfterRemoval,
@@ -149,16 +149,18 @@ impl Phase {
     /// Whether this phase may be followed by `next`. A phase that follows `Deleting` or `Left` belongs to a new replica.
     pub(crate) fn may_become(self, next: Self) -> bool {
         let is_new = matches!(next, Self::Joining | Self::Rejoining);
-        let has_stopped = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
+        let stops_running = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
         // `Uncounted` and all later variants are phases of a running replica with a log.
-        let has_log = next >= Self::Uncounted;
+        let runs_with_log = next >= Self::Uncounted;
         let is_allowed = match self {
             Self::Left => is_new,
             Self::Deleting => is_new || next == Self::Left,
             Self::Exporting => next == Self::Deleting,
-            Self::Outcast => has_stopped || has_log,
-            // No snapshot can restore a lost vote or acknowledgement.
-            Self::Quarantined => has_stopped,
+            // Another quorum recovery may include an outcast again.
+            Self::Outcast => stops_running || runs_with_log,
+            // No snapshot can restore a lost vote or acknowledgement, so the replica never returns to a phase with a vote.
+            Self::Quarantined => stops_running,
+            // `Left` is reached only through `Deleting`.
             Self::Joining | Self::Rejoining => next != Self::Left,
             Self::Uncounted
             | Self::Halted
@@ -166,7 +168,7 @@ impl Phase {
             | Self::InConflict
             | Self::Unverified
             | Self::AwaitingRole
-            | Self::Member => has_stopped || has_log || next == Self::Quarantined,
+            | Self::Member => stops_running || runs_with_log || next == Self::Quarantined,
         };
         self == next || is_allowed
     }
@@ -178,11 +180,13 @@ impl Group {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// All phases other than `Member` whose condition holds, in the order of their precedence.
+    /// All phases other than `Member` whose condition holds, in the order of their precedence. `Deleting` and `Left` never appear,
+    /// because the node tracks those two outside the Raft core.
     pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
         // `Standing` is the part of the phase that is stored on disk.
         let (stop_reason, standing) = (self.lifecycle.stop_reason(), self.standing());
-        let is_rejoining = self.rejoins_as().is_some();
+        // A replica that rejoins remembers its former role, both while it is `Rejoining` and afterwards until it has that role again.
+        let seeks_former_role = self.rejoins_as().is_some();
         let conditions = [
             (
                 Phase::Exporting,
@@ -195,7 +199,7 @@ impl Group {
             (Phase::Quarantined, standing == Standing::Lost),
             (
                 Phase::Rejoining,
-                standing == Standing::Joining && is_rejoining,
+                standing == Standing::Joining && seeks_former_role,
             ),
             (Phase::Joining, standing == Standing::Joining),
             (
@@ -206,7 +210,7 @@ impl Group {
             (Phase::Refilling, self.log.needs_or_restores_snapshot()),
             (Phase::InConflict, self.is_stopped_by_conflict()),
             (Phase::Unverified, self.needs_export()),
-            (Phase::AwaitingRole, is_rejoining),
+            (Phase::AwaitingRole, seeks_former_role),
         ];
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
@@ -239,9 +243,9 @@ impl Group {
     /// asks to join as soon as it has its barrier. A deleted witness would need a new barrier, and the group might lack the quorum
     /// to confirm one without it.
     pub(crate) fn may_count_as_member(&self) -> bool {
-        // `barrier_to_store` is `Some` only for a witness that has its barrier.
-        self.lifecycle.leader_reported_index().is_some()
-            || (self.barrier_to_store().is_some() && !self.is_quarantined())
+        let has_heard_from_leader = self.lifecycle.leader_reported_index().is_some();
+        let is_witness_with_barrier = self.barrier_to_store().is_some();
+        has_heard_from_leader || (is_witness_with_barrier && !self.is_quarantined())
     }
 
     /// Adds nodes to which a joining or quarantined replica sends its requests. Does nothing for a member, which knows its peers.
@@ -289,8 +293,8 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.lifecycle.set_stop_reason(Some(reason));
-        // Two outcasts have each committed their whole log, so after a restart they may see a conflict with each other. A stopped
-        // replica therefore forgets any conflict that it has recorded.
+        // Each outcast marks its whole log as committed, so two outcasts can look like diverged logs to each other after a restart.
+        // A stopped replica therefore forgets any such conflict that it has recorded.
         self.history.conflict = None;
     }
 

@@ -15,8 +15,8 @@ pub struct Limits {
     pub election_ticks: u32,
     /// Ticks between a leader's heartbeats.
     pub heartbeat_ticks: u32,
-    /// Ticks for which an idle group may pause its heartbeats (quiescence). The followers suspend their election timers for this
-    /// long, and the leader is silent for three quarters of that time. Zero disables quiescence.
+    /// The length of a quiescence, in which an idle group pauses its heartbeats. Zero disables quiescence. The followers suspend their
+    /// election timers for this many ticks. The leader is silent for only three quarters of that time, so that it wakes first.
     /// See [`super::extensions::quiescence`].
     pub rest_ticks: u32,
     /// Ticks after which a leader steps down if a disk write has not finished. The value should exceed the time of a slow sync.
@@ -26,16 +26,17 @@ pub struct Limits {
     /// Whether a leader steps down without a live quorum (thesis §6.2), and a follower with a live leader ignores candidates
     /// (thesis §4.2.3). A leader with a pending configuration change always checks its quorum.
     pub check_quorum: bool,
-    /// The limits for the appends in flight to one peer.
+    /// The limits for the appends (`AppendEntries` messages) in flight to one peer.
     pub window: Window,
-    /// The maximum size of the blocks in one append, and of the proposals in one forwarded message. A single block or proposal that
-    /// exceeds it is sent in a message of its own.
+    /// The maximum size of the blocks in one append, and of the proposals in one message that a follower forwards to its leader.
+    /// A single block or proposal that exceeds it is sent in a message of its own.
     pub append_bytes: usize,
     /// The maximum size of one proposal. It must be far below the maximum size of a block.
     pub proposal_bytes: usize,
-    /// The total size of unapplied proposals above which a leader refuses more. Committed proposals count until they are applied.
+    /// The total size of unapplied proposals above which a leader refuses more. Despite the name, committed proposals count too,
+    /// until they are applied.
     pub uncommitted_bytes: usize,
-    /// The size of the cache of recent blocks. The cache exceeds it to keep blocks that are not yet durable, or not yet queued for
+    /// The size of the cache of recent blocks. A block stays cached even above this size until it is both durable and queued for
     /// the state machine.
     pub cache_bytes: usize,
     /// The maximum size of the entries that are queued for the state machine.
@@ -48,7 +49,8 @@ pub struct Limits {
     /// The way in which a leader confirms its leadership before it serves a read.
     pub reads: ReadMode,
     /// The replica's rank in elections. Rank 0 campaigns first, and each further rank waits `election_ticks` longer.
-    /// The delay ends if the earlier ranks elect no leader in that time. No safety rule depends on it.
+    /// A replica stops adding this delay once it has been without a leader for the delay plus `2 * election_ticks`.
+    /// No safety rule depends on the rank.
     pub election_priority: u32,
     /// The behaviour of a leader that a configuration change removes or demotes.
     pub on_removal: OnRemoval,
