@@ -62,7 +62,7 @@ use crate::types::{Index, NodeId, Term};
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
-    /// The barrier's term and index, once a response has arrived. The log's entry at that index may have a lower term.
+    /// The barrier's term and index, once a response has arrived. The pair need not name a log entry: the term is that of the response.
     pub entry: Option<(Term, Index)>,
     /// The newest snapshot that this replica has declined because it ends before the barrier: the term of the leader that sent it, and
     /// the snapshot's index. The next snapshot request in that term asks for a later one.
@@ -91,7 +91,9 @@ impl Barrier {
     /// 2. The voter crashes and forgets that E is committed. Its snapshots now end before E, in term 1.
     /// 3. The voter cannot commit E again without this replica, but this replica declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
-        let is_covered = |(term, index)| snapshot.index >= index || snapshot.term > term;
+        let is_covered = |(barrier_term, barrier_index)| {
+            snapshot.index >= barrier_index || snapshot.term > barrier_term
+        };
         self.entry.is_some_and(is_covered)
     }
 }
@@ -100,7 +102,7 @@ impl Membership {
     /// Returns the barrier that a joining witness has stored.
     ///
     /// A membership is stored together with a *history summary*, which normally describes the replica's log. A joining witness
-    /// has no log yet, and uses the summary's `commit` field for its barrier.
+    /// has no log yet, and uses the summary's `commit` field for its barrier. Index zero in that field means that none is stored.
     pub(in crate::raft) fn stored_barrier(&self) -> Option<(Term, Index)> {
         let (index, term) = self.history_summary()?.commit;
         (index > Index::ZERO).then_some((term, index))
@@ -122,12 +124,12 @@ impl Configuration {
     /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
     /// old voters are considered, because a candidate may still use the previous configuration.
     pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
-        let half = if self.is_joint() {
+        let considered_voters = if self.is_joint() {
             &self.outgoing
         } else {
             &self.voters
         };
-        majority_vote(half, |id| Some(id != node)) != VoteResult::Won
+        majority_vote(considered_voters, |id| Some(id != node)) != VoteResult::Won
     }
 }
 
@@ -162,11 +164,12 @@ impl Group {
     ///
     /// 1. A replica that is part of every quorum issues a barrier on its own.
     /// 2. A leader confirms its commit index as for a read, with a quorum that does not include the sender.
-    /// 3. Any other replica responds without an index.
+    /// 3. Any other replica refuses: it responds without an index.
     pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
         if self.issue_barrier_without_quorum(from, nonce) {
             return;
         }
+        // The sender repeats its request with the same nonce, so a leader queues at most one read for it.
         let reader = Reader {
             from,
             request: nonce,
@@ -178,7 +181,8 @@ impl Group {
         }
     }
 
-    /// Records the barrier from a response in `term`. The sender may be a member that this replica does not know.
+    /// Records the barrier from a response in `term`. A response without an `index` is a refusal, and is ignored. The sender may be
+    /// a member that this replica does not know.
     pub(in crate::raft) fn on_barrier_response(&mut self, term: Term, index: Option<Index>) {
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
@@ -190,7 +194,7 @@ impl Group {
             barrier.entry = Some((term, index));
         }
         if let Some(quarantine) = self.lifecycle.quarantine_mut() {
-            quarantine.on_barrier_index(index);
+            quarantine.on_barrier_index(index); // A quarantine also tracks the highest index, so it is told of each response.
         } else if is_lowest {
             self.continue_join_with_barrier(term);
         }
@@ -214,7 +218,7 @@ impl Group {
     /// Whether the candidate's configuration is recent enough for this replica's vote. `candidate_configuration` is the index of
     /// the last configuration change that the candidate has applied.
     ///
-    /// A joining replica needs a barrier at or below `candidate_configuration`.
+    /// A joining replica accepts the candidate only if `candidate_configuration` has reached the barrier's index.
     ///
     /// A replica that has finished joining refuses a candidate if its own configuration is newer than the candidate's, and does not
     /// list the candidate as a voter. Otherwise:
@@ -233,7 +237,7 @@ impl Group {
             Votes::Never => false,
             Votes::FromBarrier => self
                 .barrier()
-                .is_some_and(|(_, barrier)| barrier <= candidate_configuration),
+                .is_some_and(|(_, barrier_index)| barrier_index <= candidate_configuration),
             // `InNewerConfiguration` is the right of a node whose disk was wiped. `own_incarnation_may_vote` restricts it further.
             Votes::InNewerConfiguration | Votes::Yes => {
                 self.membership.index <= candidate_configuration
@@ -281,8 +285,8 @@ impl Group {
     /// - A peer that has replicated the change that added it.
     /// - A witness whose latest join request (`join_round`) says that it has a barrier, if `configuration` adds no other voter.
     ///
-    /// The last case is restricted because the request may be from an earlier replica of the witness. The present replica would then
-    /// still need a barrier, so the existing voters must remain able to confirm one.
+    /// The last case excludes other new voters, because the request may be from an earlier replica of the witness. The present replica
+    /// would then still need a barrier, so the existing voters must remain able to confirm one.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -305,8 +309,8 @@ impl Group {
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// A change is always allowed if `next` has the same voters as the present configuration, in both `halves` of a joint one. Any
-    /// other change must meet three conditions, in which a *ready* voter is one that needs no further barrier:
+    /// A change that leaves the voters as they are is always allowed. Any other change must meet three conditions, in which a *ready*
+    /// voter is one that needs no further barrier:
     ///
     /// 1. The present configuration has a quorum of ready voters. A voter that is part of every quorum is not enough here, because the
     ///    pending change may keep it from issuing barriers on its own (`issue_barrier_without_quorum`).
@@ -321,11 +325,11 @@ impl Group {
         let mut ready_data_voters = next.all();
         ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
         // Conditions 2 and 3: `any` is false if no voter with data is ready.
-        let can_issue_afterwards = ready_data_voters
+        let has_barriers_afterwards = ready_data_voters
             .iter()
             .any(|&id| has_ready_quorum(next) || next.is_in_every_quorum(id));
-        next.halves() == self.configuration.halves()
-            || (has_ready_quorum(&self.configuration) && can_issue_afterwards)
+        let has_same_voters = next.halves() == self.configuration.halves();
+        has_same_voters || (has_ready_quorum(&self.configuration) && has_barriers_afterwards)
     }
 }
 

@@ -10,8 +10,8 @@
 //! | A replica with rivals | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
-//! | Stops serving | It has no leader. In addition, it needs a rival for a quorum, must not lead (next row), or has waited too long. |
 //! | Does not lead | The other history takes precedence (`Group::yields_to_other_history`). |
+//! | Stops serving | It has no leader, and expects none: it must not lead, has no quorum without the rivals, or has waited too long. |
 //! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 //!
 //! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
@@ -54,7 +54,7 @@ pub(in crate::raft) struct Conflict {
 struct Rival {
     /// The incarnation from which the rival has sent its messages.
     incarnation: u64,
-    /// The membership that the rival has reported.
+    /// The membership that the rival has reported, or an empty one if it has reported none.
     membership: Membership,
     /// Ticks since its last summary.
     silent_ticks: u32,
@@ -65,7 +65,8 @@ struct Rival {
 impl Conflict {
     /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
     ///
-    /// A membership at index zero does not count. It stands for an unknown one, or no committed change has confirmed it yet.
+    /// A membership at index zero does not count. It is either the placeholder for a rival that has reported none (`on_diverged_log`),
+    /// or an initial membership that no committed change has confirmed.
     fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
@@ -82,6 +83,7 @@ impl Group {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
+        // The result of an election in which all voters except the rivals grant their votes.
         let votes_unless_rival = |id| Some(!conflict.rivals.contains_key(&id));
         let lacks_quorum_without_rivals =
             joint_vote(self.configuration.halves(), votes_unless_rival) != VoteResult::Won;
@@ -108,15 +110,15 @@ impl Group {
         memberships.max_by_key(|reported| reported.index)
     }
 
-    /// Whether the search has covered the whole log, and has found no client command.
+    /// Whether `search_for_client_data` has covered the whole log, and has found no client command.
     fn is_proven_free_of_client_data(&self, conflict: &Conflict) -> bool {
         let end = (self.log.last(), self.log.last_term());
         // A quarantined replica is one that may have lost its log. Its state machine may still have client data.
         !conflict.may_have_client_data && conflict.searched_up_to == end && !self.is_quarantined()
     }
 
-    /// Whether this node's wiped disk is the cause of the conflict, so that the node can report that cause. The replica then has no
-    /// client data, and a rival has recorded another incarnation for this node.
+    /// Whether the replica has no client data, and a rival has recorded another incarnation of this node. The node can then report
+    /// its wiped disk as the cause of the conflict.
     pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
         let has_other_incarnation = |rival: &Rival| {
             rival
@@ -148,15 +150,15 @@ impl Group {
     /// The other history takes precedence in three cases:
     ///
     /// - A quorum of the other history lists this node as a member.
-    /// - A rival has joined the group at a later stage than this replica knows, as B has from A's point of view in step 3.
+    /// - This replica's state dates from before a rival joined the group. In step 3, A's state dates from before B's join.
     /// - This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
     pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
         let own = &*self.membership;
-        // A membership keeps a checksum of the group's initial members (its founders). A comparison with the same membership's present
-        // members shows whether they have changed. They count as unchanged if the checksum is missing.
+        // This call compares the initial members (founders) of `own` with its present members. The members count as unchanged if the
+        // founders are unknown.
         let has_changed_members = own.founders_differ_from(own);
         // The second case. The rival knows this node as a member, so both were in one group. This replica still has the initial
         // members and no record of the rival, so its state is taken to date from before the rival's join.
@@ -165,10 +167,12 @@ impl Group {
             let this_node_knows_rival = own.incarnations.contains_key(rival_node);
             rival_knows_this_node && !this_node_knows_rival && !has_changed_members
         };
+        // The third case.
         let rival_knows_earlier_disk = |reported: &Membership| {
             self.is_new_initial_member
                 && reported.has_other_incarnation(self.node, self.incarnation)
         };
+        // The first case.
         let rival_quorum_lists_this_node = conflict
             .membership_of_rival_quorum()
             .is_some_and(|reported| reported.members.contains_key(&self.node));
@@ -191,9 +195,8 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// `Group::on_history_summary` uses the result when it compares the two summaries. That comparison (`HistorySummary::contradicts`)
-    /// accepts uncommitted entries as proof of a conflict only from a leader's log. In a leaderless conflict, it also accepts them from
-    /// the log with the later last term, because that log could win an election (`HistorySummary::as_leader_if_electable_by`). Otherwise:
+    /// Uncommitted entries normally prove a conflict only if they are in a leader's log. In a leaderless conflict,
+    /// `Group::on_history_summary` treats the log with the later last term as a leader's, because it could win an election. Otherwise:
     ///
     /// 1. A leader's uncommitted entries contradict a replica's committed ones. The two become rivals, and the leader steps down.
     /// 2. Those uncommitted entries no longer count as proof, so both replicas drop the conflict.
@@ -208,8 +211,8 @@ impl Group {
 
     /// Whether the sender remains a rival although its summary (`theirs`) shows no conflict.
     ///
-    /// That concerns a rival that led in some term T, and sent an append that contradicted a committed entry of this replica. It
-    /// remains a rival while it is in term T. After that, it remains one if all of these hold:
+    /// The result is true only for a rival that led in some term T (`append_term`), and sent an append that contradicted a committed
+    /// entry of this replica. The sender remains a rival while it is in term T. After that, it remains one if all of these hold:
     ///
     /// - It does not lead.
     /// - Its log would win this replica's vote, because this replica's log ends before term T.
@@ -220,7 +223,8 @@ impl Group {
     /// committed less may still have the entry in its uncommitted tail, which the comparison of summaries can miss. Once the rival has
     /// committed as much, that index is committed in both logs, and the comparison is trusted.
     ///
-    /// A last term after T is not enough, because later entries can follow the contradicting one. If it were taken as enough:
+    /// A last term after T does not prove that the contradicting entry is gone, because later entries can follow it. If the rival were
+    /// dropped on that evidence alone:
     ///
     /// 1. Two rivals lead in turn.
     /// 2. Each appends an entry of a later term to the other's log.
@@ -238,7 +242,8 @@ impl Group {
         let may_still_have_entry = theirs.last_term() == append_term
             || (theirs.last_term() > append_term && has_committed_less);
         let would_win_vote = self.log.last_term() < append_term;
-        append_term == sender.term || (!theirs.leads && would_win_vote && may_still_have_entry)
+        let is_still_in_append_term = append_term == sender.term;
+        is_still_in_append_term || (!theirs.leads && would_win_vote && may_still_have_entry)
     }
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
@@ -250,6 +255,7 @@ impl Group {
             || (self.limits.joins == Joins::Open
                 && membership.shares_founders_with(&self.membership));
         let is_new = !self.is_rival(sender);
+        // The number of rivals is bounded by the largest size of a group.
         if !is_related || (is_new && self.rivals().len() >= MAX_MEMBERS) {
             return;
         }
@@ -303,7 +309,8 @@ impl Group {
         });
     }
 
-    /// Counts a tick: drops silent rivals, and requests the summaries of all known peers once per election timeout.
+    /// Counts a tick, and drops silent rivals. Once per election timeout, it requests the summaries of the group's members, of the
+    /// rivals, and of the rivals' members.
     pub(in crate::raft) fn tick_conflict(&mut self) {
         let election_ticks = self.limits.election_ticks;
         let Some(conflict) = &mut self.history.conflict else {
@@ -346,11 +353,12 @@ impl Group {
         };
         let (searched_index, searched_term) = conflict.searched_up_to;
         if self.log.term(searched_index) != Some(searched_term) {
-            conflict.searched_up_to = Default::default(); // The searched entries were replaced or compacted.
+            conflict.searched_up_to = Default::default(); // The searched entries were replaced or compacted, so the search restarts.
         }
         let (resume_after, _) = conflict.searched_up_to;
         let (next, last) = (resume_after.next(), self.log.last());
-        conflict.may_have_client_data = self.log.first() > Index(1); // The log has been compacted.
+        let is_log_compacted = self.log.first() > Index(1);
+        conflict.may_have_client_data = is_log_compacted;
         // A replica with a leader keeps serving and is not deleted, so the search pauses meanwhile.
         if conflict.may_have_client_data || next > last || self.leader.is_some() {
             return;
@@ -368,7 +376,7 @@ impl Group {
     }
 }
 
-/// Whether the block has a client command.
+/// Whether the block has a client command: a normal entry that is neither empty nor a maintenance command.
 ///
 /// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
 /// from being deleted while its history needs its vote.

@@ -55,10 +55,11 @@ fn unpack_format(packed: u32) -> u32 {
 /// The command formats of a group and of its members. A format is the version number of the state machine's commands.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
-    /// The group's format and its founding format, packed. A group's format of zero means [`FIRST_FORMAT`].
+    /// The group's format in the lower bits, where zero means [`FIRST_FORMAT`]. The founding format in the upper bits, where zero means
+    /// unknown.
     pub(in crate::raft) group_format: u32,
-    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted. An earlier release stores an
-    /// announcement without unpacking it, so a value may be packed.
+    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted. This release stores the plain format.
+    /// An earlier release stores the packed announcement, so each reader must unpack the value.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
     /// Checksums of the group's initial members. This field is unrelated to formats. It belongs in [`Membership`], which contains this
     /// struct, but a new private field there would break the public API.
@@ -97,14 +98,14 @@ impl Formats {
         known.map_or(FIRST_FORMAT, |&packed| unpack_format(packed))
     }
 
-    /// Returns the formats after the announcements in `reported`, which maps each announcing node to its packed number.
+    /// Returns the formats after a configuration change. `announcements` maps each announcing node to its packed number.
     /// `data_members` lists the members that apply commands.
     pub(in crate::raft) fn changed(
         &self,
-        reported: &BTreeMap<NodeId, u32>,
+        announcements: &BTreeMap<NodeId, u32>,
         data_members: impl Iterator<Item = NodeId>,
     ) -> Self {
-        let format_of = |id| match reported.get(&id) {
+        let format_of = |id| match announcements.get(&id) {
             Some(&packed) => unpack_format(packed),
             None => self.of(id),
         };
@@ -115,11 +116,11 @@ impl Formats {
         if lowest > FIRST_FORMAT {
             group_format = group_format.max(lowest);
         }
-        // The lowest founding format is kept, so a single zero (unknown) makes it unknown for the group. The exception is an
-        // announcement of the first format. It comes from a member that was downgraded to a release without founding formats.
-        let announcements = reported.values().map(|&packed| unpack(packed));
-        let announcements = announcements.filter(|(format, _)| *format > FIRST_FORMAT);
-        let announced_founding_formats = announcements.map(|(_, founded_in)| founded_in);
+        // The lowest founding format is kept, so a single zero (unknown) makes it unknown for the group. An announcement of the first
+        // format is skipped, however: its sender was downgraded to a release without founding formats, so its zero means nothing.
+        let unpacked = announcements.values().map(|&packed| unpack(packed));
+        let from_newer_releases = unpacked.filter(|(format, _)| *format > FIRST_FORMAT);
+        let announced_founding_formats = from_newer_releases.map(|(_, founded_in)| founded_in);
         let founded_in = announced_founding_formats.fold(founded_in, u32::min);
         let is_above_first_format = |&(_, format): &(NodeId, u32)| format > FIRST_FORMAT;
         let known = by_member
@@ -139,7 +140,8 @@ impl Membership {
     /// Returns the newest format that the group allows and all voters can apply. It is below [`Formats::in_force`] if a voter runs an
     /// older release although the group's format has already risen.
     ///
-    /// A learner does not count, because it announces its format only when it has caught up.
+    /// A learner does not count, because it announces its format only when it has caught up. Nor does a witness, which applies no
+    /// commands.
     pub fn usable_format(&self) -> u32 {
         let voters = self
             .members
@@ -170,24 +172,24 @@ impl Group {
         let applies_commands = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
         // Only one change can be pending at a time, and the change that records the node's incarnation (data directory id) goes
-        // first. Incarnation 0 means that none will be recorded.
-        let is_incarnation_recorded =
+        // first. A node with incarnation 0 has none to record.
+        let is_incarnation_settled =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A replica that rejoins after losing its disk does not announce until it has its final role. The missing announcement then
-        // shows that the rejoin is unfinished, which is needed in this case:
-        // 1. The replica of a former voter is added as a learner.
-        // 2. The node loses its disk again before the promotion.
-        // 3. The group has a learner without an announcement. `Group::rejoin_member` concludes that the node should be a voter.
+        // A replica that rejoins after losing its disk does not announce until it has its final role. The missing announcement thus
+        // marks an unfinished rejoin:
+        // 1. A voter loses its disk, and is added again as a learner.
+        // 2. The node loses its disk once more, before the promotion.
+        // 3. `Group::rejoin_member` finds a learner without an announcement, and concludes that the node should be a voter.
         let is_rejoining = self.rejoins_as().is_some();
         // A replica that cannot apply entries would never see its announcement take effect, and would repeat it forever.
-        applies_commands && is_incarnation_recorded && !is_rejoining && !self.cannot_apply()
+        applies_commands && is_incarnation_settled && !is_rejoining && !self.cannot_apply()
     }
 
     /// Counts a tick, and announces this node's format if that is necessary.
     ///
-    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. If another
-    /// configuration change is applied meanwhile, the leader may have refused the announcement as outdated. Applying a change
-    /// therefore resets `retry_ticks`.
+    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It does so sooner
+    /// if it applies another configuration change, which resets `retry_ticks`: the leader refuses an announcement that was made for
+    /// an older membership.
     pub(in crate::raft) fn announce_format(&mut self) {
         if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;

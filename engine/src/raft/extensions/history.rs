@@ -58,8 +58,8 @@ pub(in crate::raft) struct History {
     pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
     nonce: u64,
-    /// The term and the incarnation in which the leader that this replica follows has passed its check. Between the check and the
-    /// first message that the replica follows, the result is in `PendingChecks::verified_leader` instead.
+    /// The current leader's term and incarnation, if that leader is *verified*, which means that it has passed its check. A verified
+    /// leader that the replica does not follow yet is in `PendingChecks::verified_leader` instead.
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
     pending: Option<Box<PendingChecks>>,
@@ -95,7 +95,7 @@ enum Export {
 struct PendingChecks {
     /// The messages that wait for their sender's summary.
     deferred: Vec<Incoming>,
-    /// The peers whose summaries were requested in this tick, and have not responded.
+    /// The peers that were asked for their summaries in this tick, and have not responded.
     requested_peers: Vec<NodeId>,
     /// A leader that has passed its check and is not followed yet.
     verified_leader: Option<VerifiedLeader>,
@@ -136,7 +136,7 @@ impl History {
         self.pending.is_some() || self.conflict.is_some()
     }
 
-    /// Returns the checks in progress, and restarts their timeout.
+    /// Returns the state of the checks in progress, which it creates if necessary, and restarts their timeout.
     fn touch_pending(&mut self) -> &mut PendingChecks {
         let pending = self.pending.get_or_insert_default();
         pending.idle_ticks = 0;
@@ -179,7 +179,7 @@ impl Group {
     /// barrier is the commit index that a candidate must have reached to get the witness's vote.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
-        let (term, index) = self.barrier_to_store().unwrap_or_default();
+        let (term, index) = self.barrier_to_store().unwrap_or_default(); // Zeros mean that there is no barrier to store.
         let summary = HistorySummary {
             lineage: self.history.lineage.clone(),
             commit: (index, term),
@@ -283,9 +283,9 @@ impl Group {
         // - This replica has skipped the term of the candidate's last entry: it has reached that term, but its log ends in an
         //   earlier one. The replica may have refused that term's leader as a rival.
         // Without the second case:
-        // 1. The replica elects a candidate that lacks its committed entries.
-        // 2. The replica refuses to follow that candidate, which appends an entry as the leader, and then steps down.
-        // 3. That candidate's log now ends in a newer term, so it wins the next election too.
+        // 1. This replica votes for candidate C, whose history lacks entries that this replica has committed.
+        // 2. C leads, and appends an entry to its own log. This replica refuses to follow C, so C steps down.
+        // 3. C's log now ends in a newer term, so C wins the next election too.
         let has_skipped_term =
             self.log.last_term() < request.last_term && request.last_term <= self.term();
         // A new replica belongs to no particular history yet, so it has nothing to check.
@@ -323,7 +323,8 @@ impl Group {
         }
     }
 
-    /// Requests a peer's summary, unless a request of this tick is still unanswered.
+    /// Requests a peer's summary, unless a request of this tick is still unanswered. A node with incarnation 0 requests none, because
+    /// that value disables the history check.
     pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
         if self.incarnation == 0 || self.history.touch_pending().requested_peers.contains(&peer) {
             return;
@@ -333,9 +334,9 @@ impl Group {
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
-    /// Responds to a `HistoryRequest`. If the sender's incarnation is not a member, it gets the summary in a removal notice.
+    /// Responds to a `HistoryRequest`. If the requester's incarnation is not a member, it gets the summary in a removal notice.
     ///
-    /// A leader adds its match index for the sender. If the sender's log is shorter, the sender knows that its disk was rolled back.
+    /// A leader adds its match index for the requester. A requester with a shorter log then knows that its disk was rolled back.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let progress = self.progress().find(|(id, _)| *id == sender.node);
         // The match index describes one disk, so another incarnation of the node gets zero, which claims no acknowledged entry.
@@ -386,7 +387,7 @@ impl Group {
         }
     }
 
-    /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer.
+    /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer. `summary` is the replica's own.
     fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
         // A recorded incarnation that two replicas have in common shows that they belong to the same group. A removed replica also
         // uses the incarnations in its removal notices, to recognize its group after further membership changes.
@@ -394,12 +395,14 @@ impl Group {
             .lifecycle
             .removal_notices()
             .map(|notices| &notices.newest().incarnations);
-        let own = &self.membership.incarnations;
-        // No incarnation is used if the replica has recorded none itself, or if it is new. A new replica has only the membership from
-        // the join call, which is no evidence. `is_joining` also holds for a quarantined replica, whose membership does count.
+        let from_membership = &self.membership.incarnations;
+        // Neither source is used if the replica's membership has no incarnations, or if the replica is new. A new replica has only the
+        // membership from the join call, which is no evidence. A quarantined replica is not new, although `is_joining` holds for it.
         let is_new_replica = self.is_joining() && !self.is_quarantined();
-        let uses_incarnations = !own.is_empty() && !is_new_replica;
-        let recorded_incarnations = own.iter().chain(from_notices.into_iter().flatten());
+        let uses_incarnations = !from_membership.is_empty() && !is_new_replica;
+        let recorded_incarnations = from_membership
+            .iter()
+            .chain(from_notices.into_iter().flatten());
         let recorded_incarnations = recorded_incarnations.filter(|_| uses_incarnations);
         Evidence {
             summary,
@@ -431,8 +434,8 @@ impl Group {
     fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
-        // A comparison considers uncommitted entries only if the summary has `leads` set. A leader of an older term has been deposed,
-        // so its uncommitted entries prove no conflict.
+        // A comparison considers uncommitted entries only if the summary has `leads` set. The flag is cleared for the side with the
+        // older term: that leader has been deposed, so its uncommitted entries prove no conflict.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
         // While two rivals have no leader, the log that would win an election counts as a leader's. Their conflict would otherwise
@@ -469,8 +472,8 @@ impl Group {
                     self.history.needs_write = true; // The quarantine is stored with the membership.
                     return self.on_rollback(&reported);
                 }
-                // If the peer has dropped the marks that the check needs, the match is unproven. An export must come first, unless exports
-                // are disabled, one is already written, or the replica is joining and has no state to export.
+                // If the peer has dropped the marks that the check needs, the match is unproven. The peer is then ignored until an export
+                // is written. That does not apply if exports are disabled, or to a joining replica, which has no state to export.
                 let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
                 if lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(&own) {
                     self.history.export = Export::Needed;
@@ -488,6 +491,8 @@ impl Group {
                 self.accept_peer(sender, &own, theirs, deferred);
             }
             Relation::UncommittedFounding => self.on_uncommitted_founding(sender, deferred),
+            // A quorum recovery explains the difference, so the peer is no rival. Its deferred messages are dropped, but its membership
+            // may show that this replica was removed.
             Relation::Diverged if self.differs_because_of_recovery(&theirs, is_active_member) => {
                 self.remove_rival(sender.node);
                 self.on_membership_report(
@@ -527,8 +532,9 @@ impl Group {
     ///
     /// If the group has recorded another incarnation of the peer's node, its disk was wiped, and it only gets a removal notice.
     ///
-    /// The deferred messages of any other peer are dropped, except for vote requests whose log is less up to date than this one. Raft
-    /// refuses those, but this replica learns the candidate's term from them. Each of its own campaigns could otherwise be a term behind.
+    /// In all other cases, the peer's deferred messages are dropped, except for vote requests that Raft will refuse because the
+    /// candidate's log is behind. This replica learns the candidate's term from those. Each of its own campaigns could otherwise be a
+    /// term behind.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -551,7 +557,8 @@ impl Group {
     /// so the term of a log's last entry shows how many recoveries that log has been through. The current term does not show this,
     /// because an excluded replica can learn it from the recovered group.
     ///
-    /// `is_active_member` says whether the peer's history still uses this node as a member.
+    /// The log with fewer recoveries is the excluded one. This replica is not excluded, however, if the peer's history still uses it
+    /// as a member (`is_active_member`).
     fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
         let own_recoveries = recovery_count(self.log.last_term());
         let peer_recoveries = recovery_count(peer.last_term());
@@ -565,12 +572,13 @@ impl Group {
     /// A delayed or duplicated summary causes no false result. The nonce shows that it was sent since this replica's start, and an
     /// entry that a leader has seen acknowledged is not removed within that leader's term.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
-        // Only a leader's response to a request of this run has a usable `acknowledged` index.
+        // `acknowledged` is valid only in a leader's response to a request that this replica has sent since its start.
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
-        let mark = leader.lineage.mark_of(term);
-        // If the acknowledged entry is of the leader's term, this log must end in that term.
+        let leader_mark = leader.lineage.mark_of(term);
+        // This log must reach the acknowledged index. If the entry at that index is of the leader's term, the log must also end in
+        // that term.
         let is_acknowledged_in_term =
-            mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
+            leader_mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged
             || (is_acknowledged_in_term && self.log.last_term() != term);
         has_current_nonce && lacks_entry && !self.is_joining()
@@ -645,13 +653,13 @@ impl Group {
         }
         self.history.verified_term_and_incarnation = Some((sender.term, sender.incarnation));
         if self.history.export == Export::Done {
-            self.history.export = Export::Unneeded;
+            self.history.export = Export::Unneeded; // The state will change under this leader, so a later check cannot reuse the export.
         }
         self.history.lineage_to_adopt = None;
         let own = &self.history.lineage;
         // A replica with committed entries takes the leader's marks, but keeps its own founding if it knows one. It keeps its own
         // marks too if the leader has sent no lineage. A replica without committed entries keeps nothing.
-        let lineage = if self.log.commit() > Index::ZERO {
+        let new_lineage = if self.log.commit() > Index::ZERO {
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
             lineage.founding = own.founding.or(lineage.founding);
             lineage
@@ -670,14 +678,16 @@ impl Group {
         // 1. It drops the marks of its uncommitted entries, and the leader fails before it replaces them.
         // 2. The replica is elected, and commits those entries without marks.
         // 3. A replica of a diverged history finds no conflicting mark, and a snapshot overwrites its state.
-        if lineage.rules_out(self.log.last(), self.log.last_term()) {
-            self.history.lineage_to_adopt = Some(Box::new(lineage));
+        let will_replace_tail = new_lineage.rules_out(self.log.last(), self.log.last_term());
+        if will_replace_tail {
+            self.history.lineage_to_adopt = Some(Box::new(new_lineage));
         } else {
-            self.history.set_lineage(lineage);
+            self.history.set_lineage(new_lineage);
         }
     }
 
-    /// Discards the checks of a node whose connection has ended. Its next connection may come from another copy of its disk.
+    /// Discards the result of a node's check, and its deferred messages. The node has become a rival, or its connection has ended.
+    /// Its next connection may come from another copy of its disk.
     pub(in crate::raft) fn discard_history_checks(&mut self, node: NodeId) {
         if self.leader == Some(node) {
             self.history.verified_term_and_incarnation = None;

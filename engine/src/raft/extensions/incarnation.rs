@@ -18,8 +18,8 @@
 //! A wiped node can join again with its new incarnation. A lagging replica may then still have the old one on record. That replica
 //! accepts the new incarnation in two cases:
 //!
-//! - The node is a leader, and its term is later than the term of the replica's last applied configuration change. Their logs must
-//!   not have diverged ([`super::history`]).
+//! - The node is a leader, and its term is later than the term of the replica's last applied configuration change. The two logs
+//!   must not have diverged ([`super::history`]).
 //! - The node is a candidate that has applied a newer configuration, and thus has the more recent record.
 //!
 //! A leader's match index for a wiped node may be outdated too, because it counts the entries that the old incarnation has
@@ -82,6 +82,8 @@ impl Group {
     ///
     /// - It may send a removal notice to an uncounted sender.
     /// - A leader remembers the incarnation of a responding peer, and accepts only that one even before the group has recorded it.
+    ///
+    /// A peer's *known* incarnation is the recorded one, or else the remembered one. A sender with incarnation 0 is always accepted.
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
@@ -106,9 +108,9 @@ impl Group {
                 }
                 return true;
             }
-            // A leader that seems uncounted is accepted only if this replica's record may be outdated. The leader's term must then be
-            // later than that of the last applied configuration change, which is at `membership.index`. If the log no longer has
-            // that entry, its term is `None`, and any leader's term counts as later.
+            // A leader's messages are exempt, unless the leader is uncounted. They are exempt even then if this replica's record may be
+            // outdated: the leader's term is later than that of the last applied configuration change, at `membership.index`. If the
+            // log no longer has that entry, its term is `None`, and any leader's term counts as later.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
@@ -131,7 +133,7 @@ impl Group {
             Rpc::PreVote(request) | Rpc::RequestVote(request) => {
                 request.configuration > self.membership.index
             }
-            // Only the recorded incarnation may send these.
+            // Only the known incarnation may send these.
             Rpc::PreVoteResponse { .. }
             | Rpc::RequestVoteResponse { .. }
             | Rpc::AppendEntriesResponse(_)
@@ -173,7 +175,7 @@ impl Group {
         known.is_none_or(|known| known == incarnation)
     }
 
-    /// Returns the incarnation of a member that the group has recorded, or else the one that has responded to this leader.
+    /// Returns a member's known incarnation: the one that the group has recorded, or else the one that has responded to this leader.
     pub(in crate::raft) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         let unrecorded = || match &self.role {
             Role::Leader(leader) => leader.unrecorded_incarnations.get(&node),
@@ -189,7 +191,7 @@ impl Group {
     /// Whether this replica's incarnation may vote. An uncounted replica may do so only if the candidate has applied a newer
     /// configuration than the one that excludes the replica.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
-        // The newest known membership: a peer's report that excludes this replica, or else the applied membership.
+        // For an uncounted replica, `known` is the membership that excludes it: the one in a removal notice, or else the applied one.
         let known = self
             .report_of_other_incarnation()
             .unwrap_or(&self.membership);
@@ -216,15 +218,15 @@ impl Group {
         self.incarnation == 0 || members.all(|id| recorded.contains_key(id))
     }
 
-    /// Returns a copy of the change that also records this leader's incarnation, if the change adds a member and that incarnation
-    /// is not recorded yet. Otherwise:
+    /// Returns a copy of the change. If the change adds a member, the copy also records this leader's incarnation, unless that one
+    /// is already recorded. Without this rule:
     ///
     /// 1. A group with one initial member adds others in its first tick, before it has recorded any incarnation.
     /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
     /// 3. The other members have no record of its incarnation to show that they belong to its group. The restored member therefore
     ///    does not step down for them, and leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
-        let adds_member = |change: &Change| !self.configuration.contains(change.node());
+        let adds_member = |item: &Change| !self.configuration.contains(item.node());
         let mut change = change.clone();
         if !self.is_own_incarnation_recorded() && change.changes.iter().any(adds_member) {
             change.incarnations.insert(self.node, self.incarnation);
@@ -250,8 +252,8 @@ impl Group {
         let members = self.membership.members.keys().copied();
         let unrecorded_members: Vec<NodeId> =
             members.filter(|id| !recorded.contains_key(id)).collect();
-        let reported_by_peers = leader.unrecorded_incarnations.iter();
-        let incarnations: BTreeMap<NodeId, u64> = reported_by_peers
+        let remembered_from_responses = leader.unrecorded_incarnations.iter();
+        let incarnations: BTreeMap<NodeId, u64> = remembered_from_responses
             .map(|(&id, &incarnation)| (id, incarnation))
             .chain([(self.node, self.incarnation)])
             .filter(|(id, _)| unrecorded_members.contains(id))
@@ -280,7 +282,7 @@ impl Membership {
         self.addresses().any(|(id, _)| id == node) && !self.has_other_incarnation(node, incarnation)
     }
 
-    /// Whether the recorded incarnation of `node` differs from this one.
+    /// Whether the recorded incarnation of `node` differs from this one. It is false if none is recorded, or this one is 0 (none).
     pub(in crate::raft) fn has_other_incarnation(&self, node: NodeId, incarnation: u64) -> bool {
         let recorded = self.incarnations.get(&node);
         incarnation != 0 && recorded.is_some_and(|&recorded| recorded != incarnation)
@@ -298,10 +300,11 @@ impl Group {
             .then_some(reported)
     }
 
-    /// Returns the role and address with which an uncounted replica rejoins, or `None` if the replica must not be deleted yet.
+    /// Returns the role and address with which an uncounted replica rejoins. A rejoin deletes the replica, so the result is `None`
+    /// until that is safe.
     ///
-    /// A replica that has entries, or may have lost its log (is quarantined), waits for the notices of a quorum. One notice is not
-    /// enough, because its sender may lack data that the deletion would destroy.
+    /// A replica that may have data waits for the notices of a quorum. One notice is not enough, because its sender may lack that
+    /// data. A quarantined replica may have data even with an empty log, because it may have lost only the log.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
         let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
@@ -313,21 +316,22 @@ impl Group {
             return Some(requested);
         }
         let mut member = reported.members.get(&self.node)?.clone();
-        let Some(own_record) = self.membership.members.get(&self.node) else {
+        let Some(local_member) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
         // The node normally rejoins at the address that the group has reported. The exception is a wiped node that was bootstrapped
-        // again (index zero) with a member list other than the group's initial one (its founders). Such a list has the node's current
-        // address. A repetition of the initial list proves nothing, because the node may have moved since.
-        if self.membership.index == Index::ZERO && reported.founders_differ_from(&self.membership) {
-            member.address = own_record.address.clone();
+        // again with an updated member list, which has the node's current address. A list counts as updated if it differs from the
+        // group's initial one (its founders). A copy of the initial list proves nothing, because the node may have moved since.
+        let is_from_bootstrap = self.membership.index == Index::ZERO;
+        if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
+            member.address = local_member.address.clone();
         }
-        // A node that joins as a voter starts as a learner, and then announces its command format (`formats.rs`). A learner without
-        // that announcement has therefore lost its disk in the middle of a join. It rejoins as a voter if its own membership lists it
+        // A node that joins as a voter starts as a learner. If the group has no announcement of that learner's command format
+        // (`formats.rs`), the node has lost its disk in the middle of the join. It rejoins as a voter if its own membership lists it
         // as one.
         let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
         let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
-        if missed_promotion && own_record.role == MemberRole::Voter {
+        if missed_promotion && local_member.role == MemberRole::Voter {
             member.role = MemberRole::Voter;
         }
         Some(member)
@@ -353,7 +357,7 @@ impl Group {
     }
 
     /// Advances the request timer by one tick, and returns whether the replica must ask its peers for their membership now. It
-    /// asks periodically while it is uncounted, or while its incarnation is not recorded.
+    /// asks periodically after a notice has shown that it is uncounted, or while it has a leader but no recorded incarnation.
     ///
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {

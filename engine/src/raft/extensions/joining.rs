@@ -64,9 +64,8 @@ pub(in crate::raft) struct JoinRound {
 impl Group {
     /// Handles a `Join` request. A follower forwards it to the leader, unless another member has already forwarded it.
     ///
-    /// Messages must reach the joining node before it is a member, so `Effects::learned` passes its address to the transport.
-    /// `lacks_barrier` is set by a witness that has no barrier yet. `from` is the joining node, or the member that has forwarded the
-    /// request.
+    /// `from` is the joining node, or the member that has forwarded the request. `lacks_barrier` is set by a witness that has no
+    /// barrier yet.
     pub(in crate::raft) fn on_join(
         &mut self,
         from: NodeId,
@@ -77,16 +76,16 @@ impl Group {
         if self.is_joining() || request.node == self.node {
             return;
         }
+        // Messages must reach the joining node before it is a member, so `Effects::learned` passes its address to the transport.
         let address = request.member.address.clone();
+        let is_forwarded = from != request.node;
         if matches!(self.role, Role::Leader(_)) {
             self.effects().learned.push((request.node, address));
             self.update_lacks_barrier(request.node, lacks_barrier);
             if let Err(reason) = self.append_join_change(&request) {
                 self.send(request.node, Rpc::JoinRefused(reason));
             }
-        } else if from == request.node
-            && let Some(leader) = self.leader.filter(|&id| id != request.node)
-        {
+        } else if !is_forwarded && let Some(leader) = self.leader.filter(|&id| id != request.node) {
             // The filter covers a wiped node that this follower still regards as its leader: the request must not go back to it.
             self.effects().learned.push((request.node, address));
             let request = Box::new(request);
@@ -148,8 +147,8 @@ impl Group {
         }
     }
 
-    /// Returns the next change for a join request, or `None` if no change is needed or due. Starts a new round for the node if a
-    /// later change depends on one.
+    /// Returns the next change for a join request, or `None` if no change is needed or due. The table in the module's header lists
+    /// the cases. A new round starts for a non-member, for a wiped member, and for a learner that asks for promotion.
     fn next_join_change(&mut self, request: &JoinRequest) -> Result<Option<Change>, JoinRefusal> {
         let (node, requested) = (request.node, &request.member);
         let mut members = self.membership.members.iter();
@@ -158,7 +157,7 @@ impl Group {
         }
         let Some(current) = self.membership.members.get(&node) else {
             if self.limits.joins == Joins::Invited {
-                return Err(JoinRefusal::NotInvited);
+                return Err(JoinRefusal::NotInvited); // In this mode, a node cannot become a member by its own request.
             }
             return Ok(Some(match requested.role {
                 MemberRole::Voter | MemberRole::Learner => {
@@ -190,7 +189,7 @@ impl Group {
                 let has_caught_up = self.start_round_and_check_caught_up(request);
                 Ok(has_caught_up.then_some(Change::Voter(node)))
             }
-            _ => Err(JoinRefusal::OtherRole),
+            _ => Err(JoinRefusal::OtherRole), // A join request can cause no other change of role.
         }
     }
 
@@ -199,11 +198,12 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
-        let Some(since) = leader.ticks.checked_sub(self.limits.election_ticks.into()) else {
+        let election_ticks = u64::from(self.limits.election_ticks);
+        let Some(one_timeout_ago) = leader.ticks.checked_sub(election_ticks) else {
             return true; // The leadership is too new to show that the member is absent.
         };
         let peer = leader.peers.get(&node);
-        peer.is_some_and(|peer| peer.is_heard_since(since))
+        peer.is_some_and(|peer| peer.is_heard_since(one_timeout_ago))
     }
 
     /// Starts a learner's next round, and returns whether the learner has caught up in the previous one (thesis §4.2.1).
@@ -251,8 +251,8 @@ impl Group {
     /// Lets a wiped node's next request count as a repetition, however soon it follows.
     ///
     /// A wiped node must rejoin all its groups. Once one group has accepted the new incarnation (`pending_rejoin_incarnation`), the
-    /// event loop calls this function for its other groups. They then need not wait for [`MIN_REPEAT_TICKS`], because their record of
-    /// the previous request is backdated.
+    /// event loop calls this function for the node's other groups. The function backdates the previous request by up to
+    /// [`MIN_REPEAT_TICKS`].
     pub(crate) fn skip_rejoin_delay(&mut self, node: NodeId, incarnation: u64) {
         if self.membership.has_other_incarnation(node, incarnation)
             && let Role::Leader(leader) = &mut self.role
@@ -270,7 +270,7 @@ impl Group {
         };
         let previous = leader.join_rounds.get(&request.node);
         let round = JoinRound {
-            // `on_join` has already stored this request's flag in the previous round (`update_lacks_barrier`).
+            // The copied flag is this request's: `on_join` has just written it into the previous round (`update_lacks_barrier`).
             lacks_barrier: previous.is_some_and(|previous| previous.lacks_barrier),
             incarnation: request.incarnation,
             catch_up_index: self.log.commit(),

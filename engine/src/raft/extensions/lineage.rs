@@ -89,8 +89,8 @@ impl Lineage {
 
     /// Returns this lineage with the mark of a new leader, whose commit index is `commit`.
     ///
-    /// A full lineage normally drops its oldest mark, unless that one is pinned (`pinned_mark_count`) and the next goes instead. If the
-    /// newer half of its marks is uncommitted, it drops the newest. If it always dropped the oldest:
+    /// A full lineage first drops one mark. That is normally the oldest one that may be dropped (`pinned_mark_count`). It is the newest
+    /// one if the newer half of the marks is uncommitted. If a full lineage always dropped the oldest:
     ///
     /// 1. The group's replicas have two different histories. A replica of one history wins many elections, but commits nothing.
     /// 2. The marks of these terms displace the older marks, which prove that the histories differ.
@@ -107,22 +107,25 @@ impl Lineage {
             });
         }
         marks.push(mark);
-        let founding = (mark.first_index == Index(1)).then_some(mark.random);
+        // The leader that writes entry 1 founds the group.
+        let new_founding = (mark.first_index == Index(1)).then_some(mark.random);
         Self {
-            founding: founding.or(self.founding),
+            founding: new_founding.or(self.founding),
             marks: marks.into(),
         }
     }
 
     /// Returns this lineage cut to [`RETAINED_MARKS`], if it has at least twice as many and no member needs the older ones.
     ///
-    /// `replicated` is the highest index that all members have.
+    /// `replicated` is the highest index that all members have. The older marks are unneeded once it reaches the newest mark's first
+    /// entry.
     pub(in crate::raft) fn pruned(&self, replicated: Index) -> Option<Self> {
         let may_prune =
             self.marks.len() >= 2 * RETAINED_MARKS && self.marks.last()?.first_index <= replicated;
         may_prune.then(|| {
             let (mut marks, pinned) = (self.marks.to_vec(), self.pinned_mark_count());
-            marks.drain(pinned..pinned + self.marks.len() - RETAINED_MARKS);
+            let excess = self.marks.len() - RETAINED_MARKS;
+            marks.drain(pinned..pinned + excess);
             Self {
                 founding: self.founding,
                 marks: marks.into(),
@@ -176,7 +179,7 @@ pub(crate) struct HistorySummary {
     pub leads: bool,
     /// The nonce of the request that this summary responds to, or 0.
     pub nonce: u64,
-    /// In a leader's response to a request, the last index that the receiver has acknowledged to that leader. Otherwise zero.
+    /// In a leader's response to a request, the last index that the requester has acknowledged to that leader. Otherwise zero.
     pub acknowledged: Index,
 }
 
@@ -192,10 +195,12 @@ impl HistorySummary {
     /// the group without `other`, and no data is lost.
     pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
         let (own_commit_index, _) = self.commit;
-        let (index, term) = other.commit;
+        let (other_commit_index, other_commit_term) = other.commit;
         // An equal mark for the term of the last committed entry of `other` shows that both logs have that entry from the same leader.
-        let mark = other.lineage.mark_of(term);
-        own_commit_index >= index && mark.is_some() && self.lineage.mark_of(term) == mark
+        let other_mark = other.lineage.mark_of(other_commit_term);
+        own_commit_index >= other_commit_index
+            && other_mark.is_some()
+            && self.lineage.mark_of(other_commit_term) == other_mark
     }
 
     /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
@@ -211,14 +216,15 @@ impl HistorySummary {
         let was_term_marked = other.lineage.mark_of(term).is_some();
         let may_have_dropped_marks = later_marks.len() >= RETAINED_MARKS / 2;
         let lacks_mark_of_term = self.lineage.mark_of(term).is_none();
+        // The first later mark is the next one only if it directly follows `term`. `may_have_dropped_marks` ensures that it exists.
         let lacks_next_mark = || later_marks[0].previous_term != term;
         was_term_marked && may_have_dropped_marks && (lacks_mark_of_term || lacks_next_mark())
     }
 
-    /// Returns a copy of this summary, with `leads` also set if its log has a newer last term than that of `other`.
+    /// Returns a copy of this summary that counts as a leader's if its log has a newer last term than that of `other`.
     ///
-    /// Such a replica would get the vote of `other` (Raft §5.4.1), and could become its leader. [`Self::contradicts`] must therefore
-    /// consider its uncommitted entries too.
+    /// Such a replica would get the vote of `other` (Raft §5.4.1), and could become its leader. The copy has `leads` set, so that
+    /// [`Self::contradicts`] considers its uncommitted entries too.
     pub(in crate::raft) fn as_leader_if_electable_by(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
@@ -266,7 +272,8 @@ pub(in crate::raft) enum Relation {
 /// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The stored lineage, if the replica may have lost its log ([`super::quarantine`]). It still identifies the founding.
+    /// The whole stored lineage, if the replica may have lost its log ([`super::quarantine`]). `summary` omits the marks of lost
+    /// entries, but those still show which founding the replica stems from.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
@@ -286,8 +293,8 @@ impl Evidence<'_> {
     /// Compares the two histories, in three steps:
     ///
     /// 1. A replica without an established history accepts any peer, unless one term has two different marks.
-    /// 2. With different foundings, the group was founded twice. The exception is a peer that has no established history, and whose
-    ///    marks do not conflict with this log.
+    /// 2. With different foundings, the group was founded twice. The result is `UncommittedFounding` instead if the peer has no
+    ///    established history, and its marks do not conflict with this log.
     /// 3. With the same founding, the histories have diverged if one term has two marks, or one log rules out an entry that the other
     ///    has committed.
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
@@ -309,13 +316,15 @@ impl Evidence<'_> {
     }
 
     /// Whether both replicas may stem from the same founding. The random numbers of their foundings decide if both are known.
-    /// Otherwise a common mark or a common incarnation suffices. The same founding is also assumed if a replica has too little
-    /// evidence: the peer has sent only its membership, or one of the two may be a lagging initial member.
+    /// Otherwise one of these suffices:
+    ///
+    /// - The replicas have a mark or an incarnation in common.
+    /// - The evidence is too thin to separate them: the peer has sent only its membership, or one may be a lagging initial member.
     fn may_share_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_same_founding(other).unwrap_or_else(|| {
-            let marks = &self.quarantined_lineage.unwrap_or(own).marks;
-            let shares_mark = marks.iter().any(|mark| other.marks.contains(mark));
+            let own_marks = &self.quarantined_lineage.unwrap_or(own).marks;
+            let shares_mark = own_marks.iter().any(|mark| other.marks.contains(mark));
             let shares_incarnation = !self
                 .recorded_incarnations
                 .is_disjoint(&peer.recorded_incarnations)

@@ -35,7 +35,7 @@ pub enum DesiredMembership {
     Leave,
 }
 
-/// A desired membership, and the state of the requests for it.
+/// A *goal*: a desired membership, and the state of the requests for it.
 #[derive(Debug)]
 pub(in crate::raft) struct MembershipGoal {
     desired: DesiredMembership,
@@ -83,7 +83,7 @@ impl Group {
 
     /// Whether the join is complete: this node is a member with this role and address, according to the applied membership.
     ///
-    /// The result is `false` in these cases too:
+    /// Even with that role and address, the join is incomplete in these cases:
     ///
     /// - The replica is still joining.
     /// - The configuration is joint.
@@ -125,7 +125,7 @@ impl Group {
         };
         match goal.desired.clone() {
             DesiredMembership::Join(member) if self.is_member_as(&member) => {
-                self.lifecycle.set_membership_goal(None);
+                self.lifecycle.set_membership_goal(None); // The goal is reached.
             }
             DesiredMembership::Join(member) => self.send_join_request(member),
             DesiredMembership::Leave => self.request_to_leave(),
@@ -159,9 +159,9 @@ impl Group {
         }
     }
 
-    /// Whether this replica is joining as a new witness, as opposed to a wiped one.
+    /// Whether this replica is joining as a *new* witness.
     ///
-    /// The result is `false` while the group still lists an earlier incarnation of this node, which must be removed first.
+    /// The result is `false` for a *wiped* witness: the group still lists an earlier incarnation of its node, and must remove it first.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.requested_member().map(|requested| requested.role);
         role == Some(MemberRole::Witness)
@@ -183,16 +183,17 @@ impl Group {
             }
             return;
         }
-        // The recipients are the known members, and the contacts: further nodes that a joining replica has been told about.
+        // The possible recipients are the known members, and the contacts: further nodes that a joining replica has been told about.
         let mut peers = self.configuration.all();
         peers.extend(self.lifecycle.contacts());
         peers.remove(&self.node);
-        let is_witness = request.member.role == MemberRole::Witness;
+        let wants_witness_role = request.member.role == MemberRole::Witness;
         // The leader must not count on the vote of a witness that lacks its barrier. A learner has no vote, and needs no such flag.
-        let lacks_barrier = is_witness && self.awaits_barrier();
+        let lacks_barrier = wants_witness_role && self.awaits_barrier();
         // A wiped node requests no barrier until the group has removed its earlier incarnation. The exception is a wiped witness,
         // because it is a voter as soon as it is added again.
-        if self.awaits_barrier() && (is_witness || !self.group_has_other_incarnation()) {
+        let is_wiped = self.group_has_other_incarnation();
+        if self.awaits_barrier() && (wants_witness_role || !is_wiped) {
             self.request_barrier(peers.clone());
         }
         let Some(to) = self.next_recipient(self.leader, &peers) else {
@@ -202,13 +203,14 @@ impl Group {
             request: Box::new(request),
             lacks_barrier,
         };
-        // A future learner or voter does not wait for its barrier. Nor does a wiped witness, because a leader of an earlier release
-        // would not respond to its barrier request. That is safe: the witness does not vote yet, and `lacks_barrier` tells the leader.
-        if !self.joins_as_witness() {
+        // Only a new witness holds `Join` back until it has its barrier. A wiped witness cannot wait, because a leader of an earlier
+        // release would not respond to its barrier request. It does not vote meanwhile, and `lacks_barrier` tells the leader so.
+        let is_new_witness = self.joins_as_witness();
+        if !is_new_witness {
             return self.send(to, join);
         }
-        // The group may have no quorum without a new witness once it is added, and could then confirm no barrier. A new witness
-        // therefore asks to join only when its barrier is on the disk.
+        // Once the witness is added, the group may have no quorum without it, and could then confirm no barrier. The barrier must
+        // therefore be on the disk before `Join` is sent.
         if self.awaits_barrier() {
             // Only the leader can supply the barrier, and it may not be among `peers`. The response to this request lists all members.
             self.send(to, Rpc::MembershipRequest);
@@ -227,6 +229,7 @@ impl Group {
         let goal = self.lifecycle.membership_goal_mut()?;
         let other_peers = || peers.iter().copied().filter(|&id| id != self.node);
         let leader = leader.filter(|&id| id != self.node);
+        // Each id is greater than `None`, so the first request goes to the lowest id.
         let next_peer = || other_peers().find(|&id| Some(id) > goal.last_recipient);
         let first_peer = || other_peers().next();
         goal.last_recipient = leader.or_else(next_peer).or_else(first_peer);
@@ -241,8 +244,8 @@ impl Group {
         // The leader refuses the change if the membership has changed after this index. A delayed request thus cannot remove a node
         // that has rejoined since.
         let expected_index = if self.is_joining() {
-            // The stored membership may be that of an earlier replica on this node, so an index from the leader is used instead.
-            // Until a leader has reported one, the index is zero, so the leader refuses the change if the membership has ever changed.
+            // The stored membership may be that of an earlier replica on this node, so an index from the leader is used instead. The
+            // fallback of zero is the strictest value: the leader then refuses the change if the membership has ever changed.
             self.lifecycle.leader_reported_index().unwrap_or_default()
         } else {
             self.membership.index
@@ -258,8 +261,8 @@ impl Group {
         }
     }
 
-    /// Takes a leader's next step towards leaving. It first tries one leadership transfer. A later call appends `removal` if that
-    /// transfer has failed. Without a possible transferee, `removal` is appended at once.
+    /// Takes a leader's next step towards leaving. It first tries one leadership transfer, so that it can leave as a follower. A later
+    /// call appends `removal` if that transfer has failed. Without a possible transferee, `removal` is appended at once.
     ///
     /// The only member of a group appends nothing. Its replica is deleted, and the group ceases to exist.
     fn leave_as_leader(&mut self, removal: &ConfChange) {
@@ -274,9 +277,10 @@ impl Group {
         if leader.transferee.is_some() || !self.may_append_conf_change() {
             return;
         }
+        // Each peer that may lead is eligible. There is only one attempt, so equal peers need no rotation.
         let transferee = self.best_transferee(/* rotation */ 0, |_| true);
         let goal = self.lifecycle.membership_goal_mut();
-        // The flag is read and set in one step, so only the first call that gets here tries a transfer.
+        // The flag is read and set in one step, so only the first call that gets here tries a transfer. Without a goal, none is tried.
         let had_tried_transfer =
             goal.is_none_or(|goal| std::mem::replace(&mut goal.has_tried_transfer, true));
         match transferee {
