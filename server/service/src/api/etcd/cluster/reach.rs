@@ -164,4 +164,18 @@ mod tests {
             assert_eq!(selection.address_at(&peer).as_deref(), want, "{peer:?}");
         }
     }
+
+    #[test]
+    fn a_default_group_by_id_is_not_mistaken_for_a_peers_default_by_name() {
+        let peer = Entry {
+            node: 2,
+            host: "two.test".to_owned(),
+            port: 7,
+            domains: vec!["two.test".to_owned()],
+            default_name: "orders".to_owned(),
+            ..Entry::default()
+        };
+        let address = GroupSelection::Default(GroupRef::from(5)).address_at(&peer);
+        assert_eq!(address.as_deref(), Some("g5.two.test:7"));
+    }
 }
