@@ -54,12 +54,13 @@ impl GroupSelection {
     /// there. An [`Entry`] holds the addresses and settings that a peer advertises.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
+        // A peer advertises its default group by id or by name. It advertises neither if it has none, or has not told it yet.
+        let peer_has_default = peer.default_group != 0 || !peer.default_name.is_empty();
         // Each arm either returns the address, or yields the parts of a host name that selects the group.
         let (label, shared_domain) = match self {
-            // In the first two arms, the peer has another default group, so a host name must select the client's group. A
-            // `default_group` of 0 means that the peer has no default group, or has configured it by name.
+            // In the first two arms, the peer may have another default group, so a host name must select the client's group.
             Self::Default(GroupRef::Id(group))
-                if peer.default_group != 0 && peer.default_group != group.0 =>
+                if peer_has_default && peer.default_group != group.0 =>
             {
                 (format!("g{group}"), None)
             }
