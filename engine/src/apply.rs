@@ -161,7 +161,12 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let apply_state = self.apply_states.remove(&group).unwrap_or_default();
                     round.detached.push((group, apply_state));
                 }
-                ApplyTask::Attach(group, apply_state) => {
+                ApplyTask::Attach(group, mut apply_state) => {
+                    self.apply_entries(&mut entries, &mut round)?;
+                    if let Some(mut replaced) = self.apply_states.remove(&group) {
+                        replaced.abandon(&mut round.completions);
+                        apply_state.applied = apply_state.applied.max(replaced.applied);
+                    }
                     self.apply_states.insert(group, apply_state);
                 }
                 // The shard has stopped, so no waiting proposal will get an output.

@@ -299,7 +299,7 @@ impl Group {
     }
 
     /// Whether the replica is an outcast or exporting. It then ignores all messages.
-    pub(super) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.lifecycle.stop_reason().is_some()
     }
 

@@ -214,7 +214,8 @@ pub enum ApplyTask<P> {
     Remove(GroupId),
     /// Returns the group's apply state in [`ShardInput::Detached`], because the group is moving to another shard.
     Detach(GroupId),
-    /// Installs the apply state of a group that has moved here, or whose move was cancelled.
+    /// Installs a group's apply state, as after a move to this shard or a cancelled move. The proposals that wait in the group's present
+    /// apply state fail with an unknown outcome.
     Attach(GroupId, ApplyState<P>),
     /// Fails the waiting proposals of all groups, because the shard has stopped and no more entries will come. This task is
     /// unrelated to [`ShardInput::GiveUp`].

@@ -27,10 +27,12 @@
 
 use bytes::Bytes;
 
-use super::Shard;
 use super::rejoining::RejoinPolicy;
 use super::replica::Replica;
 use super::turn::Turn;
+use super::{ApplyTask, Shard};
+use crate::apply::ApplyState;
+use crate::error::ReadError;
 use crate::raft::lifecycle::Phase;
 use crate::raft::membership::Membership;
 use crate::state_machine::Withdrawal;
@@ -73,6 +75,7 @@ impl<P, R> Replica<P, R> {
     ) {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
+        self.fail_requests_before_export(turn);
         // An exporting replica applies its uncommitted entries too. That work must wait until the replica's metadata (its
         // description) durably records that it is exporting. Otherwise:
         // 1. The replica applies those entries, and the node restarts before the export.
@@ -84,6 +87,21 @@ impl<P, R> Replica<P, R> {
         turn.supervision.pending_exports.lock().insert(self.group);
         self.mark_dirty(turn); // the shard collects the replica's output at the end of the turn
         turn.out.wants_turn = true;
+    }
+
+    /// Fails all waiting requests of a replica that is about to apply its uncommitted entries for an export. Otherwise:
+    ///
+    /// 1. A leader appends a proposal, and is cut off.
+    /// 2. An operator recovers the group without it.
+    /// 3. The former leader applies its whole log, and reports success for a write that the group does not have.
+    pub(super) fn fail_requests_before_export(&mut self, turn: &mut Turn<P, R>) {
+        self.fail_requests(turn, &ReadError::Stateless(self.group));
+        // The appended proposals wait in the group's apply state, which an empty one replaces. A replica that is moving to another
+        // shard has no apply state, and repeats this call when it gets that state back.
+        if !self.is_moving() {
+            let task = ApplyTask::Attach(self.group, ApplyState::default());
+            turn.out.apply.push(task);
+        }
     }
 
     /// Requests the export of a replica that cannot verify its history (case 3), once all committed entries are applied.

@@ -142,7 +142,15 @@ impl<P, R> Replica<P, R> {
             let task = ApplyTask::Await(self.group, index, term, waiter);
             turn.out.apply.push(task);
         }
+        if self.raft.is_stopped() {
+            self.fail_requests_before_export(turn);
+        }
         self.mark_dirty(turn);
+    }
+
+    /// Whether the apply state is detached for a move to another shard. No entries are applied meanwhile.
+    pub(super) fn is_moving(&self) -> bool {
+        self.has_transition(|transitions| transitions.detached_proposals.is_some())
     }
 
     /// Converts the replica's timestamps from the source shard's tick count to the destination's, because each shard counts its

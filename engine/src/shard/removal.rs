@@ -90,6 +90,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
+        self.fail_requests_before_export(turn);
         turn.supervision.outcasts.lock().insert(self.group);
         self.mark_dirty(turn);
     }

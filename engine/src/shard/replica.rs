@@ -303,7 +303,10 @@ impl<P, R> Replica<P, R> {
         let transitions = self.transitions();
         // These proposals were appended while the group was moving to another shard. They may still commit, so their outcome is
         // unknown.
-        let detached_proposals = transitions.detached_proposals.take().into_iter().flatten();
+        let detached_proposals = transitions
+            .detached_proposals
+            .iter_mut()
+            .flat_map(std::mem::take);
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
@@ -342,8 +345,7 @@ impl<P, R> Replica<P, R> {
         let uncommitted = self.raft.uncommitted_bytes() + held_bytes;
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        // `detached_proposals` is set while the group moves to another shard. No entries are applied meanwhile.
-        let is_moving = self.has_transition(|transitions| transitions.detached_proposals.is_some());
+        let is_moving = self.is_moving();
         // The core does no I/O, so it gets stored entries and snapshots through `source`.
         let mut source = ReplicaSource {
             group: self.group,
