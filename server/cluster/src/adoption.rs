@@ -22,7 +22,8 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     let mut report = AdoptResponse::default();
     // The replicas on the new nodes, by group id and then by node id. A `Sighting` is a replica's own account of its group.
     let mut replicas_by_group = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
-    // A node's incarnation is the random id of its data directory. It tells apart two nodes that use the same node id.
+    // A node's incarnation is the random id of its data directory. It tells apart two nodes that use the same node id. The map starts
+    // with the enrolled nodes. The loop adds each new node, and reports an id that the map already has with another incarnation.
     let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
         .map(|node| (node.node_id, node.incarnation))
         .collect();

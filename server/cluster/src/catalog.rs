@@ -73,8 +73,10 @@ impl Catalog {
 
     /// Applies an update. It has the changes after revision `records.since`, or all records if that revision is 0.
     ///
-    /// Returns `false` and changes nothing if the records are stale, leave a gap, or belong to another directory. The same holds if
-    /// they contradict this catalog, which happens when a rolled-back directory has used the same revisions for other changes.
+    /// Returns `false` and changes nothing in these cases:
+    /// - The records belong to another directory, or are not newer than this catalog.
+    /// - They are changes that do not continue this catalog: they have another generation, or begin after a revision that it lacks.
+    /// - They contradict this catalog, which happens when a rolled-back directory has used the same revisions for other changes.
     pub fn apply(&mut self, records: Records) -> bool {
         let Some(new) = records.cluster else {
             return false;
@@ -135,6 +137,7 @@ impl Catalog {
         remove_from_index(&mut self.by_name, &group.name, id);
         remove_from_index(&mut self.by_tenant, &tenant_of(&group, THIS_DIRECTORY), id);
         self.pending.remove(&id);
+        // A group without a port is looked up under port 0, which the index never has.
         remove_from_index(&mut self.by_port, &port(&group).unwrap_or(0), id);
         for node in members(&group).filter(|_| group.state() != State::Purged) {
             *self.replicas.entry(node).or_default() -= 1;
@@ -146,6 +149,7 @@ impl Catalog {
     pub(crate) fn check_indexes(&self) {
         let (mut own, mut rebuilt) = (self.clone(), Self::default());
         rebuilt.apply(self.since(0));
+        // Incremental updates leave counts of 0 behind, and list ids in the order of their updates. Neither difference is an error.
         own.replicas.retain(|_, count| *count > 0);
         let id_lists = own.by_name.values_mut().chain(own.by_port.values_mut());
         id_lists.for_each(|groups| groups.sort_unstable());
@@ -167,7 +171,7 @@ impl Catalog {
         })
     }
 
-    /// Returns the records that have changed after `revision`.
+    /// Returns the records that have changed after `revision`. Revision 0 selects all records.
     pub fn since(&self, revision: u64) -> Records {
         let nodes = self.nodes().filter(|node| node.revision > revision);
         Records {

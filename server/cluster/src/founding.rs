@@ -34,8 +34,8 @@ const IDS_PER_BLOCK: u32 = 10_000_000;
 /// 2. both halves allocate the same ids and revisions;
 /// 3. the halves meet, and merge their conflicting records.
 ///
-/// The number of lanes is prime because of `--seat`. With that flag, a machine's node id rises by 10,000 with each new disk. A prime
-/// number puts those ids into different lanes.
+/// A machine that runs with `--seat` has a fixed number (its seat), and its node id rises by 10,000 with each new disk. 97 shares no
+/// factor with 10,000, so 97 successive ids of one machine all fall into different lanes.
 const LANES: u32 = 97;
 
 /// Returns the record of the directory's own group, with the founder as its only voter.
@@ -93,7 +93,7 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     cluster.revision += 1;
     // `tenure` is the random id of the leadership period in which the revision was written. The new generation has had no leader yet.
     cluster.tenure = 0;
-    // Skip at least one whole block of ids, and start at this lane's share of the next block.
+    // Round up to a block boundary, skip one whole block of ids, and start at this lane's share of the next block.
     let block = cluster.next_group_id.div_ceil(IDS_PER_BLOCK) + 1;
     cluster.next_group_id = block
         .saturating_mul(IDS_PER_BLOCK)
@@ -105,9 +105,11 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
             node.set_wish(Wish::Active);
         }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
-            // A group's `outcasts` are the members that its own quorum recovery has left out, and that must delete their replicas. The
-            // lost node is taken off these lists, because the entry may be stale: the node may have rejoined the group in a change that
-            // no survivor knows of.
+            // An ordinary group can also lose its quorum, and be forced to continue with fewer members. Its record lists the excluded
+            // nodes as `outcasts`, which orders them to delete their replicas. The lost node is taken off these lists. Otherwise:
+            // 1. the node has rejoined the group, in a change that no surviving copy has;
+            // 2. the node returns, and finds itself still listed as an outcast;
+            // 3. it deletes a valid replica, which the group may need for its quorum.
             for group in &mut records.groups {
                 group.outcasts.retain(|outcast| *outcast != node.node_id);
             }
@@ -119,7 +121,9 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         // group in a change that no survivor knows of, so the operator needs the time to undelete it again.
         group.purge_in_millis = 0;
         if group.group_id == former_directory {
-            // The former directory's record keeps that generation's last revision, which later comparisons of histories need.
+            // The former directory's record keeps that generation's last revision. A node that still has a copy of that generation
+            // needs it when the new records arrive: `Catalog::contradicts` compares the two copies' tenures at their last common
+            // revision, and the node refuses the records if they differ.
             group.set_state(State::Purged);
             group.revision = group.revision.max(last_revision);
         }

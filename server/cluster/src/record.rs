@@ -19,7 +19,7 @@ pub(crate) const RETENTION_MILLIS: u64 = 24 * 3600 * 1000;
 /// Returns the id of the directory's group. Each recovery of the directory from a lost quorum starts a new *generation*. A generation
 /// needs a new id, because a node never bootstraps an id twice.
 ///
-/// The ids fall in steps of two to skip `u32::MAX - 1`, which stands for "no default group".
+/// The ids count down from `u32::MAX` in steps of two. The step skips `u32::MAX - 1`, which stands for "no default group".
 pub fn directory_group(generation: u32) -> u32 {
     u32::MAX - 2 * generation
 }
@@ -34,7 +34,8 @@ pub fn is_live(group: &GroupRecord) -> bool {
     matches!(group.state(), State::Creating | State::Active)
 }
 
-/// Whether a group must refuse all clients, because it is deleted, or another group with imported data (`successor`) replaces it.
+/// Whether a group must refuse all clients, because it is deleted, or another group with imported data replaces it.
+/// `successor` is the id of that other group, or 0 if there is none.
 pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
     !is_live(group) || group.successor != 0
 }
@@ -43,6 +44,7 @@ pub(crate) fn is_sealed(group: &GroupRecord) -> bool {
 /// (`other_members`), and the target of a replica move.
 pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     let current = group.nodes.iter().chain(&group.other_members).copied();
+    // `to` is 0 for a move that only removes a voter. A target that is a member already is not listed twice.
     let move_target = group
         .r#move
         .map(|step| step.to)

@@ -45,6 +45,7 @@ pub(crate) fn tag_batches(batches: &mut [Records], catalog: &Catalog, id: u64) {
     let is_new_tenure = catalog
         .cluster()
         .is_some_and(|cluster| cluster.tenure != id);
+    // Later batches of a tenure need no tagging, because they inherit the id from the current cluster record.
     if !is_new_tenure {
         return;
     }
@@ -106,7 +107,8 @@ impl Catalog {
             .find(|group| group.group_id == directory_group_id)
         else {
             // An update in which a tenure begins always includes the directory's own record. This update does not, so all its
-            // revisions have the id `other.tenure`. The ids can be compared only if this catalog's revision is among them.
+            // revisions have the id `other.tenure`. The ids can be compared only if this catalog's revision is among them. Revision 0 marks
+            // a new node's partial copy (`Catalog::introduction`), which has no history to compare.
             return own.generation == other.generation
                 && (records.since..=other.revision).contains(&own.revision)
                 && own.revision > 0

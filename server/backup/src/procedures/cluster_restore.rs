@@ -46,7 +46,7 @@ pub struct Request {
 pub enum Outcome {
     /// The target cluster already has the tenant.
     Exists,
-    /// The tenant's data was permanently deleted (purged) in this cluster, or its backups are erased.
+    /// The target cluster has permanently deleted (purged) the tenant, or another cluster has purged it and erased its backups.
     Erased,
     /// A dry run has chosen this restore point.
     Planned(Choice),
@@ -57,6 +57,8 @@ pub enum Outcome {
 /// A prepared restore of a whole cluster.
 pub struct Restore {
     request: Request,
+    /// The source's opened backup. `source.tenants` is a `Tenants`: one cluster's group records as its backup has them, by tenant.
+    /// `source.work(f)` calls `f` with that value on a thread that may block, because reads from the bucket are synchronous.
     pub source: Source,
     /// The groups to restore.
     pub wanted: Vec<GroupRecord>,
@@ -64,8 +66,8 @@ pub struct Restore {
     target_directory_id: u64,
     /// The target cluster's groups before the restore.
     existing_groups: Vec<GroupRecord>,
-    /// The records of each cluster that may have purged one of the tenants: the source itself, and the clusters that kept running after
-    /// the source had stopped.
+    /// The clusters that may have purged a tenant later than the restore point. The first is the source itself, whose newest records
+    /// can be later than that point. The others are the clusters in the bucket that were active after the source had stopped.
     later_clusters: Vec<Arc<Tenants>>,
     /// Limits the number of groups whose snapshot is in a temporary file at the same time.
     transfers: Semaphore,
@@ -76,7 +78,10 @@ pub struct Restore {
 pub async fn prepare(request: Request, location: Location) -> Result<Restore, Error> {
     let directory = Directory::connect(WHAT, &request.options).await?;
     let (target_directory_id, at) = (directory_id(&directory), request.at);
+    // The target may already write its own backup to this bucket. Without `--directory`, the source is the bucket's only other cluster.
     let source = Source::open(WHAT, location, Fallback::OtherThan(target_directory_id)).await?;
+    // The backup has many versions of the directory's records. `tenants.copies` lists their objects in the bucket, the oldest first.
+    // `live_at` returns the groups that served a tenant at the time `at`, or `None` if all copies are later.
     let wanted = source
         .work(move |tenants| tenants.live_at(at))
         .await?
@@ -121,9 +126,12 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
 /// Warns if the source was itself restored from the cluster `other`, but lacks some of that cluster's tenants.
 fn warn_of_unrestored_tenants(source: &Source, other: &Tenants) {
     let (source_tenants, id) = (&source.tenants, other.archive.directory);
+    // `tenant_of` returns a group's tenant, whose identity is the same in every cluster. `of` returns the source's groups for that
+    // tenant. An empty list therefore means that `other` serves a tenant that the source has no record of.
     let was_not_restored =
         |it: &&GroupRecord| is_served(it) && source_tenants.of(tenant_of(it, id)).is_empty();
     let unrestored_count = other.groups().filter(was_not_restored).count();
+    // A restored tenant's `tenant_directory_id` is the cluster that first created it.
     let is_restored_from_other = source_tenants
         .groups()
         .any(|it| it.tenant_directory_id == id);
@@ -154,6 +162,7 @@ impl Restore {
     ) -> Result<Outcome, Error> {
         let source = &self.source;
         let tenant = tenant_of(group, source.directory());
+        // The tenant's newest group in the target cluster decides.
         let mut existing_groups = self.existing_groups.iter();
         match existing_groups.rfind(|it| tenant_of(it, self.target_directory_id) == tenant) {
             Some(last) if last.state() == State::Purged => return Ok(Outcome::Erased),
@@ -161,7 +170,7 @@ impl Restore {
             // The target cluster does not know the tenant.
             None => {}
         }
-        // A tenant is skipped if one of `later_clusters` has purged it, and no longer has its backups either.
+        // A purge alone does not prevent a restore. The tenant is skipped only if the cluster that purged it has erased its backups too.
         for other in self.later_clusters.iter().filter(|it| it.is_purged(tenant)) {
             let other = Arc::clone(other);
             if !source.work(move |_| other.has_objects(tenant)).await? {
@@ -210,6 +219,7 @@ impl Restore {
                     "{title} is named {name}: its name went to {new_owner}"
                 ));
             }
+            // Port 0 means that a group has no port of its own.
             if port(other) == port(group) && port(group) != 0 {
                 record.policy.get_or_insert_default().port = 0;
                 source.warn(&format!("{title} has no port: it went to {}", new_owner()));
@@ -229,7 +239,8 @@ impl Restore {
         node_index: usize,
     ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
-        // A timeline (branch of the group's history) of `None` allows any.
+        // Any timeline (branch of the group's history) may be used. If a missing or unreadable object makes the requested point
+        // unreachable, `accepts_older` restores an earlier state of the tenant instead, with a warning.
         let (timeline, accepts_older) = (None, true);
         let point = (self.request.at.map_or(Point::Newest, Point::At), timeline);
         let lineage = source.tenants.lineage(group);
@@ -239,7 +250,8 @@ impl Restore {
         if self.request.dry_run {
             return Ok(Ok(Outcome::Planned(choice)));
         }
-        // The new group's revision is raised by `gap`, so that clients do not see the same revision twice.
+        // `choice.highest` is the highest key-value revision that the backup knows for the tenant, even after the chosen point. The new
+        // group starts `gap` above it, so that clients do not see the same revision twice.
         let gap = revision_gap(source, &directory, &choice);
         let options = takeover.options(&directory, gap, choice.highest).await?;
         let nodes = usable_nodes(&directory);

@@ -26,10 +26,12 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
         &source.tenants.heartbeats,
         source.tenants.archive.bucket.now(),
     );
-    // A later cluster's purge counts only if the source has heartbeats, and does not merely look stopped because its clock is slow.
+    // `has_outlived` compares with the time of the source's last heartbeat. A later cluster's purge therefore counts only if such a
+    // heartbeat exists, and if a slow clock does not make a running source look stopped.
     let is_purged_in_later_cluster = heartbeats.last().is_some()
         && !heartbeats.is_running_with_slow_clock(now)
         && others.iter().any(is_later_and_has_purged);
+    // Without such a purge, each of the tenant's groups must be gone in the source: purged, or lost in a rollback of the directory.
     if let Some(unpurged) = lineage
         .iter()
         .rfind(|it| !source.tenants.is_gone(it) && !is_purged_in_later_cluster)
@@ -40,8 +42,9 @@ pub async fn forget(source: &Source, group: &GroupRef) -> Result<usize, Error> {
              `multiraft backup now` there. If it has stopped, purge the tenant in its successor, or delete its whole folder"
         )));
     }
-    // A group is "undone" if it had replaced the tenant's group, and a rollback of the directory has then lost its record. If the command
-    // names an undone group, `lineage` has only that group, and no other is erased. Otherwise all undone groups are erased too.
+    // A group is "undone" if it had replaced the tenant's group, and a rollback of the directory has then lost its record.
+    // - If the command names an undone group, `lineage` has only that group, and no other is erased.
+    // - Otherwise `lineage` is the tenant's whole lineage (`tenants.of`), and the tenant's undone groups are erased with it.
     let is_whole_lineage = lineage == source.tenants.of(tenant);
     let undone = source.tenants.undone(tenant).filter(|_| is_whole_lineage);
     let ids: Vec<u32> = lineage

@@ -59,7 +59,7 @@ pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>
     Ok(directory.list(request).await?.groups)
 }
 
-/// Returns how far a restored tenant's first revision is above its last known revision.
+/// Returns how far a restored tenant's first key-value revision is above its last known revision.
 ///
 /// For a restore into another cluster, the gap grows with the age of the last upload. A fixed gap would allow this failure: 1. two
 /// clusters restore from one source; 2. neither knows of the other's writes; 3. the tenant's clients see the same revisions twice.
@@ -72,7 +72,7 @@ pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choi
     REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_PER_MILLISECOND
 }
 
-/// Runs `backup now` for these groups, and returns their highest revision.
+/// Runs `backup now` for these groups. Returns the highest key-value revision that they have uploaded, or 0 if `groups` is empty.
 async fn upload_now(
     directory: &Directory,
     groups: &[GroupRecord],
@@ -102,7 +102,8 @@ pub async fn restore(
     let note = location.note;
     let (target_directory_id, existing_groups) =
         (directory_id(&directory), all_groups(&directory).await?);
-    // Find the group that the request names in this cluster. A live group is preferred, and then the group that was deleted last.
+    // Find the group that the request names in this cluster. A live group is preferred, and then the group that was deleted last,
+    // which has the latest time of purge.
     let candidates = existing_groups.iter().filter(|group| match &request.group {
         GroupRef::Name(name) => group.name == *name,
         GroupRef::Id(id) => group.group_id == id.0,
@@ -111,16 +112,18 @@ pub async fn restore(
         .filter(|group| group.state() != State::Purged)
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
-    // Upload the tenant's last writes first, so that the restore can be undone. Another cluster's backup needs no upload.
+    // Upload the tenant's last writes first, so that the restore can be undone. A restore from another cluster's backup skips the upload,
+    // and never reads the placeholder `Ok(0)`.
     let upload_result = match location.directory {
         Some(other) if other != target_directory_id => Ok(0),
         Some(_) | None => upload_now(&directory, named_group.as_slice(), note).await,
     };
+    // Without `--directory`, this cluster's own backup is read if the bucket has it.
     let source = Source::open(WHAT, location, Fallback::Prefer(target_directory_id)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
     // The restore is refused if the name belongs to different tenants in the backup and in this cluster. A clone from another cluster
-    // is exempt from this check.
+    // is exempt, because it leaves this cluster's tenant of that name untouched.
     let is_foreign_clone = source.directory() != target_directory_id && request.clone.is_some();
     if let Some(other) = named_group.filter(|group| {
         is_live(group) && tenant_of(group, target_directory_id) != tenant && !is_foreign_clone
@@ -152,16 +155,18 @@ pub async fn restore(
         is_forced: request.force,
     };
     takeover.check(&directory, &existing_groups)?;
+    // An unreachable point is an error: no earlier state of the tenant is restored in its place.
     let accepts_older = false;
     let fetching = source.fetch(lineage, request.point, accepts_older);
     let (choice, snapshot) = source.reading(fetching).await?;
+    // `choice.highest` is the highest key-value revision that the backup knows for the tenant, even after the chosen point.
     if source.directory() == target_directory_id {
         check_uploaded(&request, &source, &takeover, upload_result, choice.highest)?;
     }
     // A client certificate names its group by id, so an id that both clusters use can admit the wrong tenant.
     former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
     // The new group's revisions start above those of its predecessors: the tenant's earlier groups, or for a clone the earlier groups
-    // with the clone's name. A clone without a predecessor keeps the backup's revision.
+    // with the clone's name.
     let is_predecessor = |group: &&GroupRecord| match &request.clone {
         Some(name) => group.name == *name,
         None => tenant_of(group, target_directory_id) == tenant,
@@ -171,6 +176,7 @@ pub async fn restore(
     let gap = revision_gap(&source, &directory, &choice);
     let highest = choice.highest.max(highest_first_revision.unwrap_or(0));
     let mut import_options = takeover.options(&directory, gap, highest).await?;
+    // A clone without a predecessor keeps the snapshot's revision, so both options that raise it are turned off.
     if request.clone.is_some() && highest_first_revision.is_none() {
         (import_options.bump_revision, import_options.least_revision) = (0, 0);
     }
@@ -179,6 +185,7 @@ pub async fn restore(
     }
     former_ids::skip_source_ids(&source, &directory).await?;
     note(&format!("restoring {}", choice.text()));
+    // The connected node imports the data if it can take a replica. `takeover.check` has ensured that at least one node can.
     let mut importer = Importer::at(directory.client().clone()).await?;
     let usable = usable_nodes(&directory);
     if !usable.contains(&importer.node()) {

@@ -49,6 +49,7 @@ pub struct Location {
 pub struct Source {
     /// The command's name, for error messages.
     pub what: &'static str,
+    /// The cluster's group records as its backup has them, by tenant. Its `archive` reads the cluster's folder in the bucket.
     pub tenants: Arc<Tenants>,
     /// The number of bytes of group data that were read so far.
     pub read: Arc<AtomicU64>,
@@ -102,6 +103,7 @@ impl Source {
             }
             (lineage, _) => lineage?,
         };
+        // An unreachable point is an error: no earlier state of the tenant is exported in its place.
         let accepts_older = false;
         source
             .reading(source.fetch(lineage, point, accepts_older))
@@ -121,6 +123,7 @@ impl Source {
             let directory = chosen.map_or_else(|| folders::choose(&bucket, fallback), Ok)?;
             let archive = Archive { bucket, directory };
             let read = match Tenants::read(archive.clone()) {
+                // The records are missing or unreadable, so the command continues with an empty list of tenants.
                 Err(cause) if cause.lacks_records() && !location.needs_records => {
                     Tenants::unknown(archive)
                 }
@@ -133,6 +136,7 @@ impl Source {
         if let Err(error) = tenants.complete_until() {
             note(&format!("warning: {error}"));
         }
+        // `check_clock` fails if this machine's clock is behind the bucket's timestamp of the nodes' last periodic report (heartbeat).
         if let Err(error) = tenants.heartbeats.check_clock(Time::now()) {
             note(&format!("warning: {error}"));
         }
@@ -166,7 +170,8 @@ impl Source {
     pub(super) fn warn_of_unrecorded(&self, groups_in_bucket: &[u32]) {
         let mut unrecorded: BTreeSet<u32> = groups_in_bucket.iter().copied().collect();
         for group in self.tenants.groups() {
-            // A live group that the backup does not cover is still being created or imported.
+            // A record accounts for its group's objects, unless it shows the group as still being created or imported. Only such a
+            // group is live without being covered by the backup.
             if is_backed_up(group) || !is_live(group) {
                 unrecorded.remove(&group.group_id);
             }
@@ -242,7 +247,7 @@ impl Source {
     /// Reads and checks all objects of a restore point, and prints its warnings.
     ///
     /// `timeline` selects one of the group's histories, of which a quorum recovery or a rollback leaves several. `None` allows any.
-    /// With `accepts_older`, an older point is taken if a missing or unreadable object makes `point` unreachable.
+    /// With `accepts_older`, a state from before `point` is read if a missing or unreadable object makes `point` unreachable.
     pub async fn fetch(
         &self,
         lineage: &[GroupRecord],
@@ -265,8 +270,8 @@ impl Source {
         let read = Arc::clone(&self.read);
         let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));
         let (mut choice, snapshot) = reading.await?;
-        // A restored group starts above `choice.highest`, so that value must cover each revision that the tenant has used. A group may
-        // have started at a revision that it never uploaded.
+        // `choice.highest` is the tenant's highest key-value revision in the bucket. A restored group starts above it, so it is raised to
+        // cover each revision that the tenant has used. A group may have started at a revision that it never uploaded.
         let first_revisions = lineage.iter().map(|group| group.first_revision);
         choice.highest = first_revisions.fold(choice.highest, i64::max);
         // The revisions of the tenant's undone groups must not be used again either.

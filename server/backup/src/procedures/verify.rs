@@ -70,6 +70,7 @@ impl<'a> Verification<'a> {
     /// Adds an error to the result (`verdict`) if the backup is stale: the time up to which it is complete is more than `max_age` ago.
     fn check_age(&self, verdict: &mut Verdict) {
         let oldest = self.request.max_age.map(|age| self.began.minus(age));
+        // Without a `max_age`, `oldest` is `None`, which sorts before every time, so nothing is stale.
         let stale = verdict.complete.filter(|time| Some(*time) < oldest);
         verdict
             .errors
@@ -89,6 +90,7 @@ impl<'a> Verification<'a> {
             .buffered(MAX_CONCURRENT_GROUPS);
         let mut verdict = Verdict::default();
         while let Some(read) = reads.next().await {
+            // The outer `Result` is that of the blocking thread. The inner one is that of reading the copy, and goes into the verdict.
             match read? {
                 // Retention has deleted this copy since the listing. That is harmless, because no object depends on it.
                 Err(Missing { .. }) => {}
@@ -121,7 +123,7 @@ impl<'a> Verification<'a> {
                 self.check_age(&mut verdict);
             } else if self.request.groups.is_empty() {
                 // A missing base is no error for a deleted group. The group may have been deleted before its first base, or
-                // already be erased by retention.
+                // already be erased by retention. A request that lists its groups keeps the error.
                 verdict.errors.retain(|it| !matches!(it, NoBase { .. }));
             }
             Ok(verdict)
