@@ -76,7 +76,10 @@ pub struct Membership {
     /// commands. It is unrelated to the version of the membership's own encoding.
     ///
     /// `Formats` also has two private fields that are unrelated to formats, `founders` and `history_summary`. They are kept there
-    /// because `Membership` cannot gain a field without breaking its released API. [`Membership::encode`] describes them.
+    /// because `Membership` cannot gain a field without breaking its released API. `founders` has digests of the initial members, and
+    /// `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
+    ///
+    /// Equality and hashing ignore these two fields, because replicas with the same membership may differ in them.
     pub formats: Formats,
 }
 
@@ -136,8 +139,9 @@ impl Membership {
 
     /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
     ///
-    /// Two optional items are stored as extra member records, which earlier releases skip (`compat/notes.rs`). `founders` has digests
-    /// of the initial members, and `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
+    /// `founders` and `history_summary` cannot be appended, because earlier releases reject trailing bytes. Each is instead stored as a
+    /// *note* (`compat/notes.rs`): a dummy member record with the data in its host name. A note has the first member's id, and precedes
+    /// that member's real record. A decoder inserts the records into a map by id, so the real record overwrites the note.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let has_formats = self.formats != Formats::default();
@@ -161,7 +165,7 @@ impl Membership {
             out.put_u32_le(self.formats.group_format);
             put_formats(&mut out, &self.formats.known); // the newest format that each member supports
         }
-        // Each `write` takes the encoded membership, and returns it with the optional item inserted.
+        // Each `write` inserts its note, if it has data to store.
         let encoded = self.formats.founders.write(out.freeze());
         self.formats.history_summary.write(encoded)
     }
@@ -169,7 +173,7 @@ impl Membership {
     /// Reads what [`Membership::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let malformed = |_| MembershipError::Malformed;
-        // Each `read` searches the member records for its optional item, and does not advance `bytes`.
+        // Each `read` looks for its note (see `encode`), and does not advance `bytes`.
         let mut formats = Formats {
             founders: Founders::read(bytes),
             history_summary: AttachedSummary::read(bytes),
@@ -368,8 +372,7 @@ impl SharedMemberships {
     pub(crate) fn share(&mut self, replica: &mut super::Group) {
         let mut shared = Arc::clone(&replica.membership);
         self.memberships.intern(&mut shared);
-        // `Membership`'s equality ignores `founders` (the digests of the initial members), so the shared copy may have other digests.
-        // The replica then keeps its own membership.
+        // Equality ignores `founders`, so the shared copy may have other digests. The replica then keeps its own membership.
         if shared.formats.founders.digests == replica.membership.formats.founders.digests {
             replica.membership = shared;
         }
@@ -397,8 +400,7 @@ pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     put_address(out, &member.address);
 }
 
-/// Reads what [`put_members`] wrote. A record replaces an earlier one with the same id. The record of an optional item is skipped in
-/// this way, because it has the id of a member whose real record follows ([`crate::compat::notes`]).
+/// Reads what [`put_members`] wrote. A record must overwrite an earlier one with the same id: see `Membership::encode`.
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let malformed = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();

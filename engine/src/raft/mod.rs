@@ -149,7 +149,10 @@ pub struct Group {
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
     leader: Option<NodeId>,
     /// The leader's term and the last index of the latest append that matched this follower's log. They let the follower recognise an
-    /// append that only raises the commit index. They also serve `heartbeat_commit_limit`.
+    /// append that only raises the commit index.
+    ///
+    /// A heartbeat commits nothing beyond this index until the group has recorded `incarnation` (`heartbeat_commit_limit`). Before
+    /// that, the leader cannot detect a wiped disk, and its commit index may rely on entries that this node has lost.
     matched: (Term, Index),
 
     // Membership (thesis ch. 4)
@@ -160,7 +163,10 @@ pub struct Group {
     /// Whether the replica is a witness. The value stays when the replica is removed from the group.
     is_witness: bool,
     /// The index of the last configuration change that the core has processed. Unlike `membership.index`, it also advances for an
-    /// invalid change, which has no effect. It exceeds the commit index only when it equals `membership.index`.
+    /// invalid change, which has no effect.
+    ///
+    /// The value starts as the index of the stored membership. It exceeds the commit index only while that membership is ahead of the
+    /// committed log, as it can be on a joining or quarantined replica.
     applied_conf_index: Index,
 
     // Time and I/O
@@ -213,7 +219,7 @@ impl Group {
     ///
     /// - `own` identifies this node and its data directory.
     /// - `stored` has the hard state and the log. `description` has the stored membership, and the replica's `standing` in it:
-    ///   for example member, joining, or quarantined ([`Standing::Lost`]).
+    ///   for example member or joining. [`Standing::Lost`] is the stored name for "quarantined".
     /// - `applied` is the last index that the state machine has applied.
     /// - `is_preferred_leader` makes the replica campaign at once if the group has never had a leader.
     /// - `seed` determines all random choices, such as election timeouts.
@@ -257,8 +263,11 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // The replica is joining or quarantined, and applies nothing until it gets a snapshot. The condition exempts one that was
-            // stored as quarantined (`Standing::Lost`) and still has a log. Such a replica keeps its state machine's data.
+            // The replica is joining or quarantined. `mark_state_lost` is no part of the quarantine: it declares the state machine's data
+            // unusable, so that nothing is applied until a snapshot arrives.
+            //
+            // The condition exempts a replica that was stored as quarantined and still has a log, as after a rollback of its disk. Its
+            // data is old, but still matches that log, and so stays usable.
             log.mark_state_lost();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;

@@ -3,8 +3,8 @@
 //! A watcher first gets the current state, and then each later event in order.
 //!
 //! Invariants:
-//! - A watcher sees each event exactly once, and never before the state that the event changes, because subscribing and
-//!   publishing hold the same lock.
+//! - No event is missed or repeated between the current state and the later events, because subscribing and publishing hold the
+//!   same lock.
 //! - Events pass through a bounded ring buffer ([`feed`]). A watcher that falls too far behind is told how many events it has lost.
 //! - Neither a slow watcher nor a large number of watchers delays the publisher.
 //!
@@ -181,7 +181,8 @@ impl EventHub {
         }
     }
 
-    /// Records groups that the node left before its last restart, and that continue on other nodes.
+    /// Records groups that the node left before its last restart, and that continue on other nodes. Their members are unknown, so each
+    /// gets an empty membership.
     pub fn left_before(&self, groups: impl IntoIterator<Item = GroupId>) {
         self.record_left_groups(
             groups
@@ -279,7 +280,7 @@ impl EventHub {
         });
         node_state.update_leaderless(group, leader);
         self.publish_unless_withheld(node_state, group, event);
-        // Winning an election also proves the replica's admission.
+        // A replica that has won an election is evidently a member, so it counts as admitted.
         if leader == Some(self.node) {
             self.on_admitted(node_state, group, now);
         }
@@ -407,7 +408,7 @@ impl EventSink for EventHub {
                     let member_events =
                         &mut node_state.groups.entry(group).or_default().member_events;
                     member_events.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
-                    // The admission is forgotten below, so the withheld events must be published first. A withheld leader event
+                    // A halted replica no longer waits to be admitted, so its withheld events are published now. A withheld leader event
                     // would otherwise never be sent, because a later event with the same term and leader is dropped as a duplicate.
                     self.publish_withheld(&mut node_state, group, now);
                     node_state.forget_replay_and_admission(group);

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | `ask`, `ask_on` | A plain query, in the background lane or in a given lane |
 //! | `ask_about`, `ask_about_on` | The same for a query that needs the sender's credentials |
-//! | `ask_in` | A query whose caller has its own thread permit. All others end here. |
+//! | `ask_in` | A query whose caller has its own thread permit. The other four methods call it. |
 //!
 //! Three methods check a sender's permission outside the log:
 //!
@@ -236,6 +236,7 @@ impl<B: Backend> Gate<B> {
             .node()
             .is_some_and(|node| self.backend.records().is_sealed(group, node))
         {
+            // `Elsewhere` makes the client try another node.
             return Err(BackendError::Elsewhere(group).into());
         }
         // A missing or unreadable replica is not reported as leaderless, because that would hide its own error.
@@ -283,8 +284,8 @@ impl<B: Backend> Gate<B> {
         let expensive_permit = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_permission_before_charge(group, from, &request)).await?;
-                // The estimate may wait for a read barrier, which needs a quorum. `pending` therefore counts an `Unavailable` error
-                // as a failed proposal in the metrics.
+                // The estimate may wait for a read barrier, so a write to a group without a quorum can already fail here, with
+                // `Unavailable`. `pending` counts only that error as a failed proposal in the metrics.
                 let pending = PendingWrite::begin(self, group);
                 let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
                 let error = charged.as_ref().err();
@@ -501,6 +502,7 @@ impl<B: Backend> Gate<B> {
         self.backend.lacks_room() || self.backend.quorum_lacks_room(group)
     }
 
+    /// Refuses a request that would add data to a full group. The error is `DiskFull` for each cause that `is_full` lists.
     fn check_space(&self, group: GroupId, request: &command::Request) -> Result<(), BackendError> {
         if may_add_data(request) && !self.has_space_for(group, request) {
             return Err(BackendError::DiskFull);
@@ -540,7 +542,7 @@ impl<B: Backend> Gate<B> {
                 return Ok(needed);
             }
         }
-        // After the barrier, this also checks that the group has not been renamed or deleted.
+        // `linearizable_barrier` also fails if the group has been renamed or deleted.
         self.linearizable_barrier(group).await
     }
 

@@ -47,7 +47,7 @@ use crate::error::BackendError;
 /// The number of election timeouts for which a request waits for a leader, and for its result.
 const TIMEOUT_ELECTIONS: u32 = 5;
 
-/// The index that a replica must have applied for any read.
+/// The lowest applied index at which a replica may serve a read.
 /// A group that was just removed from this node has the applied index 0. If 0 sufficed, a read would see that group as an empty store.
 const FIRST_ENTRY: Index = Index(1);
 
@@ -187,8 +187,10 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
-        // A node with a full disk keeps a reserve for the groups whose quorum needs it. It rejects ("declines") the entries of other
-        // groups.
+        // A nearly full disk keeps a reserve for deletions. Two checks apply as that reserve shrinks:
+        // - `lacks_room_for_group` is the store's hard limit: no space is left for any command of this group.
+        // - `declined` is an earlier decision of the health monitor. It lists groups that can commit without this node, and whose
+        //   entries are rejected to save the reserve for groups that cannot.
         if self.host.machine().lacks_room_for_group(group)
             || self.verdicts().declined.contains(&group)
         {
@@ -216,6 +218,8 @@ impl Backend for HostBackend {
         index.map_err(|error| self.refine_unknown_group(read_error(error)))
     }
 
+    /// Checks that the local replica may be read, however stale it is. Returns the lowest applied index that such a read accepts,
+    /// which is always `FIRST_ENTRY`. The result says nothing about the replica's progress.
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
         // A sealed replica must never serve again: its group is deleted, or has recovered from a lost quorum without it.
         if self.records.is_sealed(group, self.node_info.node) {
@@ -235,7 +239,7 @@ impl Backend for HostBackend {
                 None => no_state_error(group),
             }),
             Standing::Replaying | Standing::Current => {
-                // The engine calls a node "fenced" once its log or its store has failed. This is unrelated to a group's fence.
+                // "Fenced" is the engine's term for a node whose log or store has failed.
                 let has_storage_failed = self.host.metrics().fenced.get() != 0;
                 (!has_storage_failed)
                     .then_some(FIRST_ENTRY)
@@ -244,7 +248,8 @@ impl Backend for HostBackend {
         }
     }
 
-    /// Fails if the replica does not receive the group's new writes, so that its watches must move to another node.
+    /// Checks that the replica still receives the group's new writes ("news"). It fails, for example, if the replica is cut off from
+    /// its leader, or its disk hangs. Watches that keep getting the error end, and their clients move to another node.
     fn check_news(&self, group: GroupId) -> Result<(), BackendError> {
         self.check_streams(group)
     }
@@ -271,7 +276,8 @@ impl Backend for HostBackend {
         self.verdicts().is_evicting
     }
 
-    /// Fails, with the reason, if a load balancer should prefer other nodes.
+    /// Checks that load balancers should send clients to this node. The error is the reason to avoid it: its storage has failed, its
+    /// disk hangs while a peer is healthy, or it is isolated from its peers.
     fn check_useful(&self) -> Result<(), &'static str> {
         self.verdicts().unusable_reason().map_or(Ok(()), Err)
     }
@@ -289,7 +295,8 @@ impl Backend for HostBackend {
         self.host.report_damage(group, what);
     }
 
-    /// Requests that the group's local log is compacted as far as possible.
+    /// Requests that the applied entries are compacted out of the local Raft log, except those that a live peer still needs. The state
+    /// machine keeps its data. etcd's `Defragment` uses this, because the log may still contain deleted values.
     fn empty_log(&self, group: GroupId) {
         // The second argument is the number of entries to keep.
         self.host.shorten_log(group, 0);
@@ -317,14 +324,19 @@ impl Backend for HostBackend {
         }
     }
 
-    /// Returns the cluster id for a group's response headers. It depends on the command format (the version of the encoding of log
-    /// entries) with which the group was created. A group with format 1 or 0 (unknown) uses the id of the whole cluster. A newer group
-    /// derives its own id, which never changes and needs no storage.
+    /// Returns the cluster id for a group's response headers.
+    ///
+    /// To etcd's clients each group is a cluster. A group therefore has its own id, so that a client can detect that it has reached
+    /// another group. The id derives from the ids of the cluster and the group, so it never changes and needs no storage.
+    ///
+    /// A group that an earlier release has created keeps the id of the whole cluster, which its clients already know.
     fn cluster_id(&self, group: GroupId) -> u64 {
         let cluster = self.node_info.cluster_id;
         let initial_format = self
             .events
             .format(group, |membership| membership.formats.founded_in());
+        // The command format (the version of the encoding of log entries) at a group's creation shows which release has created it.
+        // Groups have their own ids since format 2. The value 0 means "not recorded", and `None` means that there is no local replica.
         if initial_format.is_none_or(|format| format < 2) {
             return cluster;
         }

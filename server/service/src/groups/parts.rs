@@ -64,7 +64,7 @@ impl NodeParts {
             .await
     }
 
-    /// Returns the total and the free bytes of the data directory's file system.
+    /// Returns the total and the free bytes of the data directory's file system, or `None` if they are unknown (a capacity of 0).
     /// The previous figures are returned while it hangs.
     pub(crate) async fn disk_space(&self) -> Option<(u64, u64)> {
         let space_account = Arc::clone(self.host.machine().account());

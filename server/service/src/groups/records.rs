@@ -34,9 +34,10 @@ use crate::error::BackendError;
 pub const FILE: &str = "cluster";
 /// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
-/// How long this copy counts as in conflict after a peer has sent records that contradict it. A rollback of disks can cause that.
-/// A lasting conflict does not expire: a node that knows no leader of the directory queries its peers at far shorter intervals, and
-/// each contradiction restarts this time.
+/// How long this copy counts as in conflict after a peer has sent records that contradict it, for example after a rollback of disks.
+///
+/// Each contradiction restarts this time. A node that knows no leader of the directory queries its peers at far shorter intervals,
+/// so the conflict stays reported for as long as the records differ.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the monotonic time since the first call. Contacts with the directory's leader and other waits are measured by it.
@@ -99,6 +100,7 @@ impl LocalRecords {
         self.catalog.read_recursive()
     }
 
+    /// Returns the record of the cluster as a whole. Only the copy of an enrolled node has it.
     pub(crate) fn cluster(&self) -> Option<ClusterRecord> {
         self.read().cluster().copied()
     }
@@ -215,7 +217,8 @@ impl LocalRecords {
     /// Keeps the file up to date, until the future is dropped. An older copy is valid too, so no change waits for a write.
     pub(crate) async fn keep_saved(self: Arc<Self>) {
         let mut changes = self.changes();
-        // An enrolled node writes the file once at the start. Later writes follow a change, or a failed write.
+        // An enrolled node writes the file once at the start. Any other node has nothing to save yet, so it starts with `is_saved` set.
+        // Later writes follow a change, or a failed write.
         let mut is_saved = !self.is_enrolled();
         let mut has_warned = false;
         while !is_saved || changes.changed().await.is_ok() {

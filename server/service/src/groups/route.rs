@@ -66,6 +66,7 @@ impl Routes {
     ///
     /// Such a name is ambiguous. `g7.example.com` may be a machine, whose clients want the default group.
     /// It may also mean group 7, if the operator forgot `--group-domain` on this node.
+    /// This node's own host name is known to be a machine, and is accepted.
     fn check_outside_domains(&self, host: &str) -> Result<(), Status> {
         let (label, domain) = host.split_once('.').unwrap_or_default();
         let looks_like_group = GroupRef::digits_of_label(label).is_some() && !domain.is_empty();

@@ -42,7 +42,7 @@ pub struct GroupOfOne {
     pub(crate) standing: Mutex<Standing>,
     /// A group whose proposals never complete.
     pub hanging: Mutex<Option<GroupId>>,
-    /// If set, proposals are queued here, and applied only at the next read barrier.
+    /// If set, proposals are queued here, and applied only at the next read barrier. Their callers never get a response.
     pub late: Mutex<Option<Vec<Bytes>>>,
     /// Whether the disk is nearly full.
     pub lacks_room: Mutex<bool>,
