@@ -360,7 +360,7 @@ impl<B: Backend> Session<B> {
 
     /// Sends the requested progress notification, if all watchers have reached the position.
     async fn respond_to_progress_request(&mut self) -> Result<(), Ended> {
-        let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.is_cancelled();
+        let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
         let synced_count = self
             .watchers
             .iter()
@@ -594,7 +594,7 @@ impl<B: Backend> Session<B> {
         for (id, _) in self
             .watchers
             .iter()
-            .filter(|(_, watcher)| !watcher.is_cancelled())
+            .filter(|(_, watcher)| !watcher.has_ended())
         {
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());

@@ -78,7 +78,7 @@ impl Watcher {
         }
     }
 
-    pub fn is_cancelled(&self) -> bool {
+    pub fn has_ended(&self) -> bool {
         self.state == State::Cancelled
     }
 }
