@@ -301,19 +301,15 @@ async fn snapshots_of_groups_that_are_not_here_are_forgotten() {
 /// What a log and a store hold of a group whose machine ends at 3, before the log begins: entries
 /// from 21 on, and snapshots at these indexes.
 fn behind(world: &World, snapshots: &[u64]) {
-    behind_among(world, &voters([1]), snapshots);
-}
-
-fn behind_among(world: &World, members: &Membership, snapshots: &[u64]) {
     let compacted = (Index(20), Term(4));
     let entries = [(EntryKind::Normal, COMMAND), (EntryKind::Normal, COMMAND)];
     let block = Block::encode(Index(21), Term(4), &entries);
-    let meta = Description::member(members.clone(), id(1)).encode();
+    let meta = super::description();
     world.log.leave_behind(GROUP, meta, compacted, vec![block]);
     world.machine.applied.lock().insert(GROUP, Index(3));
     let at = |&index: &u64| Snapshot {
         index: Index(index),
-        ..snapshot(members.clone())
+        ..snapshot(voters([1]))
     };
     let snapshots = snapshots.iter().map(at).collect();
     world.store.snapshots.lock().insert(GROUP, snapshots);
@@ -398,7 +394,10 @@ async fn a_start_from_a_snapshot_takes_its_membership_too() {
 #[tokio::test]
 async fn a_machine_behind_its_log_waits_for_another_s_snapshot_if_its_own_is_damaged() {
     let mut world = World::new();
-    behind_among(&world, &voters([1, 2]), &[20]);
+    // The sole voter must follow the non-member that sends the snapshot, and must not campaign first.
+    world.config.limits.check_quorum = false;
+    world.config.limits.election_ticks = 1_000_000;
+    behind(&world, &[20]);
     world.store.damaged.lock().push(Index(20));
     let host = world.start().unwrap();
     let status = host.status(&[]).await.remove(0);
