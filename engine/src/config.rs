@@ -19,7 +19,7 @@ const MAX_TICK_SECONDS: u64 = 3600;
 const MAX_TIMEOUT_TICKS: u64 = 1 << 20;
 /// The maximum of `election_priority`. Each step of that setting delays a replica's campaign by another `election_ticks`.
 const MAX_PRIORITY: u64 = 1000;
-// An election timeout must fit in 32 bits. It is the priority's delay plus a random part, which is below 3 times `election_ticks`.
+// An election timeout must fit in 32 bits. It is `election_priority * election_ticks`, plus a random part below `3 * election_ticks`.
 const _: () = assert!(MAX_TIMEOUT_TICKS * (MAX_PRIORITY + 3) <= u32::MAX as u64);
 /// The maximum of `proposal_bytes`. A follower forwards a proposal in one message, and peers reject messages of 8 MiB or more.
 const MAX_PROPOSAL_BYTES: u64 = 7 << 20;

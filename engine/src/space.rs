@@ -3,6 +3,9 @@
 //! The log, the state machine, and the writers of snapshots, imports and exports all ask one [`Account`] whether a write fits. Each
 //! write has a [`Priority`], and must leave that priority's *floor*: the free bytes that are kept for more important writes.
 //!
+//! The floor of ordinary log entries is the *reserve*, and all other floors are proportional to it. For example, with a reserve of
+//! 256 MiB, *puts* (clients' writes) are refused below 320 MiB of free space, and ordinary log entries below 256 MiB.
+//!
 //! The account has no clock, and does I/O only through the function that it is given for measuring the volume.
 //! `docs/operations/resources.md` explains the sizes of the floors.
 
@@ -51,13 +54,20 @@ impl From<NoRoom> for io::Error {
 ///
 /// A writer sets its bytes aside with a [`Claim`], so that two writers do not count on the same free space.
 ///
-/// The account only *lends* space to the writer of a snapshot file: it can demand the file's deletion when space is short (`loans.rs`).
-/// Such a claim is called a *loan*. Lent bytes still count as free for log entries and for *puts* (clients' writes), so that a temporary
-/// file does not block them.
+/// The claim for a snapshot file is a *loan*: the account can demand the file's deletion when space is short (`loans.rs`).
+///
+/// The account has four measures of free space. The priority of a write decides which one applies.
+///
+/// | Measure | Value |
+/// |---|---|
+/// | Measured | The free bytes that the file system last reported, less those that claims have written since |
+/// | Projected | Measured, less the applied entries that the state machine has yet to write to its files |
+/// | Unclaimed | Projected, less the bytes that are claimed but not written yet |
+/// | With loans | Projected, plus the written bytes of loans, so that a temporary file does not block puts and log entries |
 pub struct Account {
     /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
-    /// The *reserve* is the floor of ordinary log entries, and all other floors are proportional to it. This is its size on a large volume.
+    /// The size of the reserve on a large volume.
     unscaled_reserve_bytes: u64,
     /// The last measurement and the claims. It is never locked during I/O.
     ledger: Mutex<Ledger>,
@@ -127,8 +137,8 @@ impl Account {
         self.ledger.lock().volume
     }
 
-    /// Sets the size of the entries that the state machine has applied, but not yet written to its files. These *unstored* bytes count
-    /// as used. For puts and log entries, that takes effect at the next measurement.
+    /// Sets the size of the entries that the state machine has applied, but not yet written to its files. These bytes reduce the
+    /// projected free space. For puts and ordinary log entries, that takes effect at the next measurement.
     pub fn set_unstored(&self, bytes: u64) {
         self.ledger.lock().unstored_bytes = bytes;
     }
@@ -168,16 +178,15 @@ impl Account {
     /// Returns the bytes that count as free for a write of this priority that has no claim.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
-            // Writes for entries that the log has already accepted, and entries of the cluster's metadata group: all measured free space.
+            // `Accepted`: writes for entries that are in the log already. `Control`: entries of the cluster's metadata group.
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
-            // Entries that may free space: the *projected* free space, which is the measured one less the unstored bytes.
+            // Entries that may free space, such as deletions.
             Priority::Freeing => self.ledger.lock().projected_free_bytes(),
-            // Other log entries, and puts: the projected free space, plus the written bytes of loans.
+            // Ordinary log entries, and puts. `SharedEntries` are the entries of a group that can commit without this node.
             Priority::Entries | Priority::SharedEntries | Priority::Puts => {
                 self.free_bytes_with_loans.load(Ordering::Relaxed)
             }
-            // `Optional` data has a use, such as catching up a lagging peer. `Spare` files are empty or unused, and are refused first.
-            // Both get the projected free space, less the bytes that are claimed but not written yet.
+            // `Optional`: data that the node can do without, such as entries kept for a lagging peer. `Spare`: empty or unused files.
             Priority::Optional | Priority::Spare => self.ledger.lock().unclaimed_bytes(),
         }
     }
@@ -215,8 +224,9 @@ impl Account {
 
     /// Returns the bytes that the state machine may write while it compacts its files, before it deletes the old ones.
     ///
-    /// The limit is half of the space above the floor of puts. A nearly full volume must still compact, so the limit has a minimum: a
-    /// third of the free space, but no more than the floor of [`Priority::Freeing`].
+    /// The limit is the larger of two amounts:
+    /// - Half of the free space above the floor of puts.
+    /// - A third of the free space, capped at the floor of [`Priority::Freeing`]. This minimum lets a nearly full volume still compact.
     pub fn room_to_rewrite(&self) -> u64 {
         let free = self.measure().free_bytes;
         let above_puts_floor = free.saturating_sub(self.floor(Priority::Puts));

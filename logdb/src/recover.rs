@@ -13,29 +13,25 @@
 //! After corruption, an operator can run a *repair* ([`crate::repair_file`]). It records the corrupt regions as *holes*, which
 //! recovery skips. It also *quarantines* the affected groups, which discards their entries so that they get them from their peers.
 //!
-//! Rules:
+//! # Steps of `Scanner::scan`
+//!
+//! 1. It finds the oldest segment that the log still needs. Each header names that segment, and the last batch has the current value.
+//! 2. It reads that segment and the later ones, and applies their batches to the in-memory index. A segment may have an *index file*,
+//!    a summary of its batches on disk, which is then read instead of the segment.
+//! 3. It decides whether the place where the valid batches end is a torn tail or corruption.
+//!
+//! # Torn tail or corruption
+//!
 //! - Batch sequence numbers have no gaps. The first invalid batch ends its segment, and the next segment must continue with
 //!   exactly the next sequence number.
-//! - Each header records the newest batch that was synced before it. An invalid batch is a **torn tail** only if no later header
-//!   shows that it was synced. A flipped bit therefore never silently shortens the log (FAST'18, "Protocol-Aware Recovery").
-//!   Any other invalid batch is **corruption**: recovery reports its location, fails, and changes nothing in the directory.
+//! - Each header records the newest batch that was synced before it. An invalid batch is **corruption** if a later header shows that
+//!   it was synced. Recovery then reports its location, fails, and changes nothing in the directory. A flipped bit therefore never
+//!   silently shortens the log (FAST'18, "Protocol-Aware Recovery").
+//! - An invalid batch without such a later header is a **torn tail**.
 //! - The last batch has no later header, so its corruption would look like a torn tail. The log therefore appends an empty batch
 //!   after one idle second, and at a clean shutdown. That batch's header proves that the previous batch was synced.
-//! - A file is synced and dropped from the page cache before it is read. A process may have died between a write and its sync, or
-//!   after a failed sync. Recovery would otherwise rely on a batch that is only in the page cache, and a power failure would lose it.
-//! - A segment may have an *index file*, a summary of its batches on disk. Recovery then reads that file instead of the segment.
-//!   After a clean shutdown, the log ends where its last index file ends. Any bytes in later, preallocated segments were never part
+//! - After a clean shutdown, the log ends where its last index file ends. Any bytes in later, preallocated segments were never part
 //!   of the log.
-//! - Each header names the oldest segment that the log still needs. Recovery normally takes that id from the last batch that it can
-//!   reach. If that segment is missing, corruption may hide newer batches, so recovery takes the highest such id from all valid
-//!   headers. Otherwise:
-//!   1. a page of the active segment becomes corrupt;
-//!   2. the batches before that page require segment 3, which has been freed since;
-//!   3. the error asks the operator to restore that file, and does not mention the corruption.
-//! - A discarded tail is zeroed and synced before the log is used, so that a second recovery has the same result. Otherwise:
-//!   1. a torn batch is discarded;
-//!   2. a shorter batch with the same sequence number replaces it;
-//!   3. a later recovery finds the remainder of the old batch.
 
 use std::sync::Arc;
 
@@ -146,6 +142,9 @@ impl Scanner<'_> {
     }
 
     /// Opens a segment for reading. With write access, it first syncs the file and drops it from the page cache.
+    ///
+    /// The previous process may have died between a write and its sync, or after a failed sync. Recovery must not rely on a batch that
+    /// is only in the page cache, because a power failure would lose it.
     pub(crate) fn load(&self, id: SegmentId) -> Result<SegmentReader, Error> {
         let file = self.disk.open(&id.file_name());
         let file = file.map_err(Error::io("opening a segment"))?;
@@ -189,10 +188,15 @@ impl Scanner<'_> {
     /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
-        // `recorded_oldest` is `None` if the log has no batch and no repair. `last_reader` saves opening one segment twice.
+        // `recorded_oldest` is the oldest needed segment, or `None` if the log has no batch and no repair. `last_reader` has the last
+        // batch's segment open, so that the loop below need not open it again.
         let (mut recorded_oldest, mut last_reader) = self.oldest_from_last_batch(&ids, &repairs)?;
         if !ids.is_empty() && !ids.contains(&recorded_oldest.unwrap_or(SegmentId(1))) {
-            // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it.
+            // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it. All
+            // headers are therefore searched. Otherwise:
+            // 1. A page of the active segment becomes corrupt.
+            // 2. The batches before that page require segment 3, which has been freed since.
+            // 3. The error asks the operator to restore that file, and does not mention the corruption.
             recorded_oldest = recorded_oldest.max(self.oldest_from_all_headers(&ids)?);
             last_reader = None;
         }
@@ -233,7 +237,10 @@ impl Scanner<'_> {
                 scan.is_clean_shutdown = false; // the log has continued after that shutdown
             }
             let is_first = end.is_none();
-            // The index file is used only if its first batch continues the log, and the segment has no batch after the listed ones.
+            // The index file replaces the segment only if all of these hold:
+            // - No empty segment precedes this one.
+            // - The file's first batch continues the log.
+            // - The segment has no batch after those that the file lists.
             if let Some(stored) = self.load_index_file(id, &scan.repairs)
                 && scan.empty.is_empty()
                 && is_next(&scan, stored.index_file.first_sequence(), is_first)
@@ -400,12 +407,13 @@ impl Scanner<'_> {
             if is_first {
                 let first = found.first_sequence();
                 let list = scan.repairs.list.iter();
-                // The repairs before the first batch are obsolete: their segments were freed, and newer batches supersede them.
+                // Skip the repairs that were made before the first batch: their segments were freed, and newer batches supersede them.
                 scan.repairs_applied = list.take_while(|repair| repair.through < first).count();
             }
             offset = apply_region(scan, reader, &found, offset);
             apply_quarantines(scan);
         };
+        // The next batch is missing or invalid. If a header in the rest of the segment proves that it was synced, the log is corrupt.
         // An `offset` of 0 means that this segment has no valid batch. Any corruption is then reported at `before`, if that exists.
         let here = End {
             segment: id,
@@ -511,6 +519,12 @@ fn apply_quarantines(scan: &mut Scan) {
 }
 
 /// Zeroes the bytes `from..to` and syncs the file. This erases a torn tail, and any batches from an earlier use of the file.
+///
+/// A discarded tail must be zeroed before the log is used, so that a second recovery has the same result. Otherwise:
+///
+/// 1. A torn batch is discarded.
+/// 2. A shorter batch with the same sequence number replaces it.
+/// 3. A later recovery finds the remainder of the old batch.
 pub(crate) fn zero_range(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
     const CHUNK_BYTES: u64 = 256 << 10;
     let failed = "clearing the end of the log";

@@ -12,12 +12,13 @@
 //!    with one atomic rename. Later scans of the log read that file, and skip the holes.
 //!
 //! A segment consists of numbered batches. A batch has a header, blocks of entries, and *items* that describe each group's changes.
-//! The affected groups depend on the part that is corrupt:
+//! A group is affected in each of these cases:
 //!
-//! - A corrupt block affects only its own group, and only if that group still needs the block.
-//! - A corrupt header or item list could hide a change of any group, because even a group id may be wrong. A group is then intact
-//!   only if all its current data is newer than that batch, and a later append shows where its log ends.
-//! - A group is also affected if its entries have a gap, or if its *description* (the engine's metadata) is missing.
+//! - A block of entries is corrupt, and the group still needs that block.
+//! - A batch is *lost*, which means that its header or item list is corrupt. Such a batch may have changed any group, because even its
+//!   group ids may be wrong. A group stays intact only if later batches have written all its current data and have appended to its log.
+//! - The group's entries have a gap.
+//! - The group's *description* is missing. That is the metadata that the Raft engine stores for the group, such as its membership.
 //!
 //! The repair changes nothing until this analysis is complete, and it deletes no file.
 
@@ -77,8 +78,10 @@ pub fn plan_repair(dir: &Path) -> Result<RepairPlan, Error> {
 /// readable term and vote.
 ///
 /// # Errors
-/// The errors of [`plan_repair`]. [`Error::NotNamed`] and [`Error::NotHurt`] if `groups` differs from [`RepairPlan::hurt`]. If
-/// [`RepairPlan::may_hide_groups`] is set, `groups` may also contain groups that the log does not know.
+/// - The errors of [`plan_repair`].
+/// - [`Error::NotNamed`] if `groups` lacks an affected group ([`RepairPlan::hurt`]).
+/// - [`Error::NotHurt`] if `groups` has a group that is not affected. A group that the log does not know is accepted, however, if
+///   [`RepairPlan::may_hide_groups`] is set.
 pub fn repair(
     dir: &Path,
     copies: &Path,
@@ -129,6 +132,7 @@ impl<'a> Survey<'a> {
         // The walk reads all segments, and finds the holes that no earlier repair has recorded.
         let findings = Walk::new(&scanner, &earlier_repairs)?.run()?;
         // The scan runs as if the new holes were already recorded, with a provisional repair that is never stored.
+        // A repair's `through` and `segment` name the log's last batch and its segment. The scan needs only the former.
         let mut repairs = earlier_repairs.clone();
         let provisional = Repair {
             through: findings.end,
@@ -170,7 +174,7 @@ impl<'a> Survey<'a> {
         evidence: &BTreeMap<GroupId, Evidence>,
         batches_with_corrupt_blocks: &BTreeMap<(u64, u64), u64>,
     ) {
-        // A batch is *lost* if its header or item list is corrupt. Only the newest lost batch matters.
+        // Only the newest lost batch matters. A `Loss::Bytes` hole has lost whole batches, which end before `next_sequence`.
         let last_batch_of_each_hole =
             self.regions
                 .iter()
@@ -191,14 +195,15 @@ impl<'a> Survey<'a> {
             let appended_in = evidence.get(&id).map_or(0, |seen| seen.appended_in);
             // The lost batch may have appended or truncated entries. Only a later append shows where the group's log ends.
             let is_unaffected_by = |lost| group.is_newer_than(lost) && appended_in > lost;
-            let is_in_corrupt_block = |s: &Span| {
-                let at = (s.at.sequence, s.at.offset);
+            // A span is a run of the group's entries that lies in one block.
+            let is_in_corrupt_block = |span: &Span| {
+                let at = (span.at.sequence, span.at.offset);
                 corrupt_blocks.contains(&at)
             };
             let is_intact = last_lost_batch.is_none_or(is_unaffected_by)
                 && !group.spans().any(is_in_corrupt_block)
                 && group.gap().is_none()
-                && !group.state.meta.is_empty();
+                && !group.state.meta.is_empty(); // `meta` is the description
             let set = if is_intact {
                 &mut self.intact
             } else {
@@ -206,8 +211,8 @@ impl<'a> Survey<'a> {
             };
             set.insert(id);
         }
-        // The loop above has seen only the groups in the index. A group that only a corrupt item list names is affected too, unless
-        // a batch after the last lost one has removed it. `damage.blocks` is empty if a region's header or item list is corrupt.
+        // A lost batch may name groups that are not in the index. They are affected too, unless they were removed after the last lost
+        // batch. The regions with lost batches are those that list no corrupt blocks.
         let lost_regions = self
             .regions
             .iter()

@@ -124,8 +124,9 @@ pub(crate) struct SegmentTable {
     segments: VecDeque<Segment>,
     /// The batches that have no position in a segment yet, by sequence number.
     unwritten: BTreeMap<u64, Unwritten>,
-    /// The sequence number of a batch that makes compaction worthwhile once it is durable. That batch has superseded the last live
-    /// item of a segment, or has raised `superseded_bytes` to the size of a segment.
+    /// Compaction is worthwhile once the batch with this sequence number is durable. A batch is recorded here in two cases:
+    /// - It has superseded the last live item of a segment.
+    /// - It has raised `superseded_bytes` to the size of a segment.
     compact_after: Option<u64>,
     /// The bytes that were superseded since `compact_after` was last set.
     superseded_bytes: u64,
@@ -147,7 +148,7 @@ pub(crate) struct SegmentTable {
 #[derive(Default)]
 struct Unwritten {
     live_bytes: u64,
-    /// The sequence number of the newest batch that has superseded one of this batch's items while they were only in memory.
+    /// The sequence number of the newest later batch that has superseded an item of this one.
     last_superseded_by: u64,
 }
 
@@ -269,7 +270,7 @@ impl SegmentTable {
     }
 
     /// Returns the index in `segments` of the segment that holds this batch, or `None` if no segment holds it.
-    fn holder_of(&self, sequence: u64) -> Option<usize> {
+    fn segment_position_of(&self, sequence: u64) -> Option<usize> {
         let active = self.segments.back()?;
         if sequence >= active.first_sequence {
             // Appends nearly always ask for a recent batch, which needs no search.
@@ -284,7 +285,7 @@ impl SegmentTable {
 
     /// Returns the contents of the segment that holds a written batch, and the batch's offset in it.
     pub(crate) fn locate(&self, sequence: u64) -> Option<(Contents, u64)> {
-        let segment = &self.segments[self.holder_of(sequence)?];
+        let segment = &self.segments[self.segment_position_of(sequence)?];
         let nth = usize::try_from(sequence - segment.first_sequence).expect("in memory");
         let contents = self.contents(segment);
         Some((contents, u64::from(segment.batch_pages[nth]) * PAGE_BYTES))
@@ -304,7 +305,7 @@ impl SegmentTable {
 
     /// Adds an item of batch `sequence` to the live bytes.
     pub(crate) fn add_live(&mut self, sequence: u64, bytes: u64) {
-        match self.holder_of(sequence) {
+        match self.segment_position_of(sequence) {
             Some(at) => self.segments[at].live_bytes += bytes,
             None => self.unwritten.entry(sequence).or_default().live_bytes += bytes,
         }
@@ -312,7 +313,7 @@ impl SegmentTable {
 
     /// Subtracts an item of batch `sequence` from the live bytes, because batch `superseded_by` supersedes it.
     pub(crate) fn remove_live(&mut self, sequence: u64, bytes: u64, superseded_by: u64) {
-        if let Some(at) = self.holder_of(sequence) {
+        if let Some(at) = self.segment_position_of(sequence) {
             let segment = &mut self.segments[at];
             segment.live_bytes -= bytes;
             segment.last_superseded_by = segment.last_superseded_by.max(superseded_by);
@@ -338,8 +339,8 @@ impl SegmentTable {
     /// Returns whether compaction may have work. The result is true in two cases:
     ///
     /// - Batch `compact_after` has become durable. This is reported only once.
-    /// - The table still has a segment that the log has declared unneeded. Each batch's header names the oldest needed segment, and
-    ///   `oldest_published` is that value in the newest durable batch.
+    /// - The table still has a segment before `oldest_published`, which is the oldest needed segment according to the header of the
+    ///   newest durable batch.
     pub(crate) fn take_compaction_hint(
         &mut self,
         durable: u64,

@@ -14,9 +14,9 @@
 //!   3. the log acknowledges data that is not on disk.
 //! - The observer is notified of a batch only after its sync.
 //!
-//! Recovery discards a corrupt last batch as a torn write. Only the header of a later batch *proves* that a batch was durable, so that
-//! recovery reports its corruption instead. An empty batch needs no proof, because it holds no data. The log's
-//! *tail is unproven* while its last batch is not empty.
+//! Recovery cannot tell a corrupt last batch from a torn write, and discards it. The header of a later batch *proves* that a batch was
+//! durable, and recovery then reports the corruption instead. The log's *tail is unproven* while its last batch has data. An empty
+//! batch needs no proof.
 
 use std::io;
 use std::sync::Arc;
@@ -262,8 +262,8 @@ impl Writer {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
             state.durable = batch.sequence;
-            // A segment is freed only when two durable headers no longer need it, because recovery may discard the newer one as torn.
-            // `oldest_confirmed`, the limit for freeing, therefore lags one batch behind `oldest_published`.
+            // `oldest_published` is the oldest needed segment by the newest durable header, and `oldest_confirmed` by the header before.
+            // Only segments before `oldest_confirmed` are freed, because recovery may discard the newest batch as torn.
             state.oldest_confirmed = state.oldest_published;
             state.oldest_published = oldest;
             state.is_tail_unproven = batch.has_items();

@@ -13,7 +13,7 @@ use crate::raft::effects::Refusal;
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, Index};
 
-/// The bounds of the backoff between two attempts.
+/// The bounds of the backoff between two attempts. No retry is made when `RETRY_MAX` or less remains until the deadline.
 const RETRY_MIN: Duration = Duration::from_millis(10);
 const RETRY_MAX: Duration = Duration::from_millis(320);
 

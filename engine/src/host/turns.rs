@@ -189,7 +189,7 @@ impl<M: StateMachine> Inner<M> {
             .store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
-        // Some items are queued without notifying the mailbox's thread. The maintenance notifies it, and frees unused memory.
+        // Some items are queued without waking the mailbox's thread. `run_maintenance` wakes it for them, and frees unused memory.
         self.mailboxes[shard_id].run_maintenance();
         self.apply_stages[shard_id].mailbox.run_maintenance();
     }
@@ -215,7 +215,7 @@ impl<M: StateMachine> Inner<M> {
         let effects = running
             .shard
             .turn(initial_inputs.into_iter().chain(inputs.drain(..)));
-        // `visits` is the number of replica look-ups in the turn.
+        // `visits` counts how often the turn has looked up a replica.
         self.metrics.visits.inc_by(effects.visits);
         running.timelines.on_effects(&effects, now);
         let wants_turn = effects.wants_turn;

@@ -1,8 +1,8 @@
 //! A replica's in-memory view of its log (Raft §5.3): the terms of all entries, the commit index, and a cache of recent entries.
 //!
 //! ```text
-//!   compacted │ durable …………… │ sealed, not durable yet │ staged ……… │
-//!              first    durable                                  last
+//!   compacted │ durable ……………… │ sealed, not durable yet │ staged ……… │
+//!              ▲ first        ▲ durable                              ▲ last
 //! ```
 //!
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
@@ -386,8 +386,9 @@ impl RaftLog {
     /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
     /// state machine has lost its data.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
-        // Both conditions search the committed entries after `in_force`. The first finds an unscanned entry: one that is unapplied,
-        // after `last_scanned` (`unscanned.0`), and at most `scan_end` (`unscanned.1`). The second finds a known change.
+        // Both conditions search the committed entries after `in_force`:
+        // 1. Is one of them unscanned? The unscanned entries lie after both `applied` and `unscanned.0`, and end at `unscanned.1`.
+        // 2. Is one of them a known change?
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
             || changes.any(|&(index, _)| in_force < index && index <= self.commit)
@@ -496,7 +497,7 @@ impl RaftLog {
         if self.unreadable <= index {
             self.unreadable = Index::ZERO;
         }
-        // The first run is fully compacted if the second run starts at or before the first remaining entry.
+        // The first run in `terms` is fully compacted if the second run starts at or before the first remaining entry.
         while self
             .terms
             .get(1)
@@ -562,8 +563,8 @@ impl RaftLog {
         while self.cache.bytes() > self.cache_limit && self.cache.drop_first(last_droppable) {}
     }
 
-    /// Drops the cached entries that are durable, are queued for applying, and have an index of at most `acknowledged`. A leader
-    /// thus keeps the entries that its peers still need. Returns the bytes still cached.
+    /// Drops the cached entries up to `acknowledged` that are durable and queued for applying. Returns the bytes still cached.
+    /// A leader uses `acknowledged` to keep the entries that its peers still need.
     ///
     /// An idle group would otherwise keep its last entries in memory forever. Later reads use the storage layer's shared cache.
     pub fn release(&mut self, acknowledged: Index) -> usize {

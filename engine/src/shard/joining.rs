@@ -1,20 +1,23 @@
 //! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
 //!
 //! A **shard** is an event loop that runs this node's replicas of many groups. They share its `Turn`, which collects their output.
+//! A request takes these steps:
 //!
-//! A request goes to the replica's Raft implementation, the **core** (`raft`), as a [`DesiredMembership`]. The core asks the leader.
-//! Meanwhile the callers wait in the replica's `transitions`, which hold the state of its unfinished operations. A new replica is
-//! **joining** until it has received a snapshot of the group's state.
+//! 1. `Shard::on_join` or `Shard::on_leave` checks the request. A join creates the replica if necessary. That replica is **joining**
+//!    until it has received a snapshot of the group's state.
+//! 2. The caller is added to the replica's `transitions`, which hold the state of its unfinished operations.
+//! 3. The replica's Raft implementation, the **core** (`raft`), gets the request as a [`DesiredMembership`], and asks the leader.
+//! 4. A join's caller gets its response from `respond_to_join_callers`. A leave's caller gets it when the replica has been deleted.
 //!
-//! A replica that may have lost a vote or an acknowledged entry is **quarantined**. It counts as joining, because it must join again.
+//! # Rejoins
 //!
 //! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
 //! There are two kinds of rejoin:
 //!
-//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`super::rejoining`]). The core's `rejoins_as`
-//!   returns the role and address to request, and is `None` outside this kind of rejoin.
-//! - A **rejoin after log damage** replaces a replica that was quarantined because its log was damaged. It requests the replica's
-//!   former role and address.
+//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`super::rejoining`]). The core's `rejoins_as` is
+//!   `Some` only during this kind of rejoin, and holds the role and address to request.
+//! - A **rejoin after log damage** replaces a **quarantined** replica: one that may have lost a vote or an acknowledged entry. It requests
+//!   the replica's former role and address. The core's `is_joining` is true for a quarantined replica too.
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -76,7 +79,7 @@ impl<P, R> Replica<P, R> {
         } else {
             Vec::new() // the replica's deletion completes these calls
         };
-        // A rejoin after log damage follows if the replica is quarantined and is asking to join.
+        // `Some` for a rejoin after log damage: the replica is quarantined, and is asking to join with this role and address.
         let requested_in_quarantine = self
             .raft
             .requested_member()
@@ -91,10 +94,10 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Whether the replica can be deleted without its group's consent. That applies to a joining replica that has no entries
-    /// (`Deletion::OnRequest`), except in two cases:
-    /// - It knows a leader. It is then already a member, so the group must remove it first.
-    /// - It is a witness (a voter without data) that may already count towards a quorum.
+    /// Whether the replica can be deleted without its group's consent. All of these must hold:
+    /// - It is joining, and has no entries. Its lifecycle phase then has the right `Deletion::OnRequest`.
+    /// - It cannot count towards a quorum yet. A witness (a voter without data) may count even while it is joining.
+    /// - It knows no leader. A replica that knows one is already a member, so the group must remove it first.
     fn may_leave_unilaterally(&self) -> bool {
         let may_count_in_quorum = self.is_witness && self.raft.may_count_as_member();
         let phase_allows_deletion = self.phase().rights().deletion == Deletion::OnRequest;
@@ -123,8 +126,8 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
-        // A replica cannot ask for removal if its log conflicts with its group's, or if it already waits for an export. It is
-        // exported (its data is saved to a file), and then deleted.
+        // Some replicas cannot ask for removal: those whose log conflicts with the group's, and those that are about to be exported.
+        // Such a replica leaves by an export, which saves its data to a file. It is deleted afterwards.
         if self.try_leave_by_export(turn) {
             self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn); // makes the shard collect the replica's output
@@ -202,6 +205,7 @@ impl<P, R> Replica<P, R> {
             .map(|desired_member| desired_member.role);
         let wants_other_role =
             |desired_member: &Member| granted_role.is_some_and(|role| role != desired_member.role);
+        // Respond first to the callers that want another role, and then to those whose request is fulfilled. The rest keep waiting.
         let refused = (transitions.join_callers)
             .extract_if(.., |(desired_member, _)| wants_other_role(desired_member));
         let other_role_error = || Err(JoinRefusal::OtherRole.into());
@@ -238,7 +242,8 @@ impl<P, R> Shard<P, R> {
             .get(&group)
             .is_some_and(|replica| replica.raft.is_joining())
         {
-            self.turn.out.peers.push((group, peers)); // the caller may have newer addresses
+            // An earlier join is still running. Replace the peers' addresses, because this caller may have newer ones.
+            self.turn.out.peers.push((group, peers));
         }
         self.with_replica(group, |replica, turn| {
             replica.raft.add_contacts(contacts);
@@ -261,7 +266,7 @@ impl<P, R> Shard<P, R> {
         if membership.members.len() == 1 {
             return Err(JoinError::NobodyToAsk);
         }
-        // A node that deletes its replica only in order to rejoin is not leaving the group.
+        // A node that deletes its replica only in order to rejoin is not leaving. `membership_before_rejoin` is `Some` in that case.
         if self.is_being_removed(group) && self.membership_before_rejoin(group).is_none() {
             return Err(JoinError::Leaving(group));
         }
@@ -302,7 +307,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left_groups.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        // A membership from a peer may carry a summary of that peer's log, which does not describe the new replica.
+        // A membership from a peer may carry a summary of that peer's log. It would be wrong for the new replica's log.
         membership.drop_history_summary();
         // The description is the replica's metadata, which the log stores.
         let description = Description {
@@ -310,7 +315,7 @@ impl<P, R> Shard<P, R> {
             is_witness: role == MemberRole::Witness,
             membership,
         };
-        // No bootstrap call waits for the replica's first write, so `reply` is `None`.
+        // The last argument is the reply to a bootstrap call, which a join does not have.
         self.create(group, description, hard_state, rejoins_as, None);
     }
 

@@ -157,7 +157,7 @@ impl<P, R> Replica<P, R> {
         let was_quiesced = self.tick_state.quiesced_until > 0;
         if needs_ticks {
             let should_be_lazy = !is_busy
-                // A lazy replica catches up with all ticks, which would include the discarded one.
+                // A lazy replica cannot discard a tick, because it later catches up with every tick that it has skipped.
                 && !self.tick_state.discards_next_tick
                 // `transitions` holds unfinished operations: a membership change, a repair of the data, or a move to another shard.
                 && self.transitions.is_none()

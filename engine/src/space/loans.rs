@@ -11,21 +11,26 @@
 //! 3. The leader refuses puts, transfers its leaderships and deletes the files.
 //! 4. The next leader does the same.
 //!
+//! # Granting
+//!
 //! Each [`Priority`] of work must leave some space free, which is its *floor*. The floor for log entries is the *reserve*. A file
 //! that is written for a peer may use part of the reserve, because a replica could otherwise never move off a full volume.
 //!
-//! A loan is *small* if it is at most 1/32 of the reserve, and *large* otherwise. It is granted if one of these rows allows it:
+//! The sizes below are for the usual reserve of 256 MiB, and are proportional to it. A loan is *small* up to 8 MiB (1/32 of the
+//! reserve), and *large* above that. A loan is granted if any one of these rows allows it:
 //!
 //! | Loans | Free space that they must leave |
 //! |---|---|
-//! | Any number of loans | The floor of [`Priority::Optional`], which is above the reserve |
-//! | One large loan for a [`Purpose::Transfer`] | Half of the reserve |
-//! | Small loans, up to 1/32 of the reserve together | The floor of [`Priority::Freeing`], 1/8 of the reserve |
+//! | Any number of loans | 352 MiB, the floor of [`Priority::Optional`] |
+//! | A single large loan for a [`Purpose::Transfer`] | 128 MiB, half of the reserve |
+//! | Small loans, up to 8 MiB together | 32 MiB, the floor of [`Priority::Freeing`] |
 //!
-//! The exception is a [`Purpose::NewFallback`], which must leave the highest floor, that of [`Priority::Spare`].
+//! The exception is a [`Purpose::NewFallback`], which must always leave 576 MiB, the floor of [`Priority::Spare`].
 //!
-//! Large loans are recalled when free space falls below 3/8 of the reserve. Small loans are recalled with them only if their sum
-//! exceeds 1/16 of the reserve, which the first row permits while space is ample.
+//! # Recalling
+//!
+//! Large loans are recalled when free space falls below 96 MiB (3/8 of the reserve). Small loans are recalled too if they add up to
+//! more than 16 MiB. They can reach that sum through the table's first row.
 
 use std::sync::Arc;
 
@@ -40,7 +45,8 @@ pub enum Purpose {
     Transfer,
     /// A group's only voter keeps the file to recover from corruption. The voter then compacts its log, and deletes its previous file.
     Fallback,
-    /// Like `Fallback`, but the log is compacted already. The file frees no space, so it is written only while space is ample.
+    /// Like `Fallback`, but the log is already compacted beyond the voter's newest snapshot. Writing the file then frees no space, so
+    /// it is done only while space is ample.
     NewFallback,
 }
 
@@ -54,8 +60,10 @@ pub(super) struct Loan {
     pub growth_bytes: u64,
 }
 
-/// Returns the bytes that count as free for puts and log entries. Loans normally count as free. They stop counting when less than
-/// a quarter of the reserve is left: they were recalled at 3/8 already, so the recall has failed to free their space.
+/// Returns the bytes that count as free for puts and log entries.
+///
+/// Lent bytes count as free, except when less than a quarter of the reserve is left. The recall starts earlier, at 3/8, so by then it
+/// has failed to free those bytes.
 pub(super) fn free_bytes_with_loans(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -114,8 +122,8 @@ impl Account {
 
     /// Turns the loans for a group's complete files into ordinary used space, so that a replica can keep the files that it needs.
     ///
-    /// Returns false, and changes nothing, if the group's large files would then cause puts to be refused. The caller must delete
-    /// those files.
+    /// Ordinary used space does not count as free for puts. If the group's large files would therefore cause puts to be refused, the call
+    /// changes nothing and returns false. The caller must then delete those files.
     pub fn end_loans(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         let large_loans =
@@ -126,7 +134,7 @@ impl Account {
         drop(ledger);
         let fits = bytes <= self.room(Priority::Puts);
         if fits {
-            // An empty record is no loan and claims nothing, so the file counts only as measured, used space.
+            // The default record has no loan and no bytes. The file then shows only in the measurements of the volume.
             self.update_finished_loans(group, |record| *record = ClaimRecord::default());
         }
         fits
@@ -141,6 +149,7 @@ impl Account {
 
     /// Whether this claim is a loan that is recalled. The module's documentation has the rule.
     pub(super) fn is_claim_recalled(&self, ledger: &Ledger, record: &ClaimRecord) -> bool {
+        // The small loans are excessive above twice the limit of one small loan.
         let are_small_loans_excessive = self.is_large(ledger.claims.totals().small_loan_bytes / 2);
         let is_recallable = self.is_large(record.bytes()) || are_small_loans_excessive;
         record.loan.is_some() && is_recallable && self.is_below_recall_threshold(ledger)
@@ -176,7 +185,7 @@ impl Account {
         let half_reserve = self.reserve() / 2;
         match purpose {
             Purpose::NewFallback => bytes_above(self.floor(Priority::Spare)),
-            // The table's second row: no large loan exists yet, and the small ones do not add up to a large one.
+            // The table's second row applies only if no large loan exists yet, and the small ones do not add up to a large one.
             Purpose::Transfer
                 if totals.large_loans == 0 && !self.is_large(totals.small_loan_bytes) =>
             {

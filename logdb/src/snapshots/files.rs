@@ -14,8 +14,9 @@
 //! ```
 //! Invariants:
 //! - A listed file is synced, its name is durable, and its header and trailer were valid when it was listed.
-//! - A group's lock in `name_locks` is held while its *final* (not temporary) file names change. `table` is held only briefly,
-//!   and is locked second. Neither lock is held while file content is read or written.
+//! - A group's lock in `name_locks` is held while a file of that group gets or loses a final name.
+//! - `table` is locked only briefly. A thread that needs both locks takes the one in `name_locks` first.
+//! - Neither lock is held while file content is read or written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -399,8 +400,8 @@ impl Files {
     /// - `keep` is `None`. A new group with the same id could otherwise find a state that it never had.
     /// - A deleted snapshot is newer than `keep`. If it came back, it would be used as the newest.
     ///
-    /// An older snapshot that comes back is harmless. The newest one is used and was already durable, and the next call deletes the
-    /// older one again.
+    /// The return of an older snapshot is harmless, because a group uses its newest one, which is already durable. The next call deletes
+    /// the older one again.
     pub(super) fn remove_others(
         &self,
         group: GroupId,

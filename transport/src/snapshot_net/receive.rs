@@ -98,7 +98,8 @@ async fn receive_frames(
         let mut response;
         (incoming, response) = on_blocking_thread(shared, incoming, work).await?;
         bytes_received.get_or_create(&label).inc_by(bytes);
-        // The last chunk gets two replies: one at once, and one after `finish` has verified and stored the file.
+        // `response.then` is the step that follows the reply. It is `Finish` after the last chunk, which therefore gets two replies:
+        // one at once, and one after `finish` has verified and stored the file.
         while let Some(reply) = &response.reply {
             send_frame(shared, writer, reply).await?;
             if response.then != Then::Finish {
@@ -118,7 +119,7 @@ async fn is_admitted(shared: &Shared, group: GroupId, from: NodeId) -> bool {
 
 /// Runs `work` on a blocking thread, because it uses the disk. `incoming` moves to that thread, and is returned with the response.
 ///
-/// The message of a completed snapshot is delivered on that thread, so that it is delivered even if the connection breaks meanwhile.
+/// If `work` completes the snapshot, that thread also delivers the `InstallSnapshot` message, so that a broken connection cannot lose it.
 async fn on_blocking_thread(
     shared: &Arc<Shared>,
     mut incoming: Incoming,

@@ -21,8 +21,8 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// This many joining groups do not count towards the batch size. With so few, the disk is mostly idle, and batching would only delay
-/// the restores.
+/// The number of joining groups that is subtracted before the batch size is computed. With so few joins, the disk is mostly idle, and
+/// batching would only delay the restores.
 const UNBATCHED_JOINS: usize = 8;
 /// The longest time that a restore waits for its batch to fill.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,6 +89,7 @@ impl<M: StateMachine> Inner<M> {
                 SnapshotWork::Begin(_) | SnapshotWork::Task(_) => start(work),
             }
             // A batch takes half of the joining groups, so that the other half receives its snapshots while the batch is restored.
+            // For example, 40 joining groups give batches of (40 - 8) / 2 = 16.
             // The count is an upper bound, because it includes the groups that the node is leaving.
             let joining_groups = self.membership_calls.lock().len();
             let batch_size = (joining_groups.saturating_sub(UNBATCHED_JOINS) / 2).min(MAX_THREADS);

@@ -9,10 +9,11 @@
 //! 4. K returns with the old configuration, and asks J for its vote.
 //! 5. K and J are a quorum of that configuration. They elect K, and the entry is lost.
 //!
-//! J's node may have no record of its earlier replica, so J asks the group for a **barrier**: the leader's commit index, which a
-//! quorum confirms as for a linearizable read (thesis §6.4). The request is sent after the new replica was created, so the barrier
-//! covers each committed entry that an earlier replica has acknowledged. The **barrier's term** is the term in the response.
-//! The entry at the barrier's index was committed in that term or earlier, so its own term may be lower.
+//! J's node may have no record of its earlier replica, so J asks the group for a **barrier**, which has two parts:
+//!
+//! - The **barrier's index** is the leader's commit index, which a quorum confirms as for a linearizable read (thesis §6.4). J asks
+//!   after it has created the new replica, so each committed entry that an earlier replica has acknowledged is at or below that index.
+//! - The **barrier's term** is the term in the response. The entry at the barrier's index may have a lower term.
 //!
 //! ```text
 //! joining replica ─ BarrierRequest ─▶ leader ─ a quorum without that replica confirms ─▶ BarrierResponse
@@ -22,20 +23,24 @@
 //! |---|---|---|
 //! | Grants a vote or a pre-vote | Never | If the candidate's log and its applied configuration both reach the barrier |
 //! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
-//! | Installs a snapshot | Never | If the snapshot covers the barrier |
+//! | Installs a snapshot | Never | If the snapshot reaches the barrier's index, or has a later term |
 //!
 //! A candidate's applied configuration reaches the barrier if the last configuration change that it has applied is at or after the
 //! barrier's index. In step 4, K's last applied change precedes the barrier, so J refuses K. The rules in the table end when the
 //! replica installs a snapshot. Raft's limit of one vote per term applies throughout.
 //!
-//! A joining replica keeps its barrier in memory, and requests a new one after a restart. The exception is a witness, a member that
-//! votes but stores no data. A witness is a voter as soon as it is added, so the group may then have no quorum without it. If the
-//! witness restarted, the group could not confirm another barrier. A new witness therefore stores its barrier durably before it
-//! asks to join.
+//! # Restarts
 //!
-//! Barriers have one other use. A replica that may have lost votes or entries is [quarantined](super::quarantine), and never
-//! votes. It uses a barrier to recognize outdated reports that the group has removed it. `Group::is_joining` is true for such a
-//! replica too.
+//! A joining replica keeps its barrier in memory, and requests a new one after a restart.
+//!
+//! The exception is a **witness**, a member that votes but stores no data. A witness is a voter as soon as it is added, so the group
+//! may then have no quorum without it, and could not confirm a second barrier. A new witness therefore first stores its barrier
+//! durably, and only then asks to join.
+//!
+//! # Quarantined replicas
+//!
+//! A replica that may have lost votes or entries is [quarantined](super::quarantine), and never votes. It also requests a barrier,
+//! which lets it recognize outdated reports that the group has removed it. `Group::is_joining` is true for such a replica too.
 //!
 //! # A barrier without a quorum
 //!
@@ -62,10 +67,10 @@ use crate::types::{Index, NodeId, Term};
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
-    /// The barrier's term and index, once a response has arrived. The pair need not name a log entry: the term is that of the response.
+    /// The barrier's term and index, once a response has arrived. Despite the field's name, the log may have no entry with both.
     pub entry: Option<(Term, Index)>,
-    /// The newest snapshot that this replica has declined because it ends before the barrier: the term of the leader that sent it, and
-    /// the snapshot's index. The next snapshot request in that term asks for a later one.
+    /// The newest snapshot that this replica has declined because it ends before the barrier, as `(sender's term, snapshot's index)`.
+    /// The next snapshot request in that term asks for a later snapshot.
     pub declined: Option<(Term, Index)>,
 }
 
@@ -116,9 +121,10 @@ impl Membership {
 }
 
 impl Configuration {
-    /// Whether the voters for which `counts` holds form a quorum.
-    fn has_quorum_of(&self, counts: impl Fn(NodeId) -> bool) -> bool {
-        joint_vote(self.halves(), |id| Some(counts(id))) == VoteResult::Won
+    /// Whether the voters that satisfy `is_included` form a quorum. A joint configuration needs a majority in both of its `halves`,
+    /// the new voters and the old ones.
+    fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
+        joint_vote(self.halves(), |id| Some(is_included(id))) == VoteResult::Won
     }
 
     /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
@@ -220,8 +226,8 @@ impl Group {
     ///
     /// A joining replica accepts the candidate only if `candidate_configuration` has reached the barrier's index.
     ///
-    /// A replica that has finished joining refuses a candidate if its own configuration is newer than the candidate's, and does not
-    /// list the candidate as a voter. Otherwise:
+    /// A replica that has finished joining accepts the candidate in two cases: the candidate's configuration is at least as new as the
+    /// replica's, or the replica's configuration lists the candidate as a voter. A vote for any other candidate could lose entries:
     ///
     /// 1. A group of three removes K, which has that change in its log but has not applied it.
     /// 2. The other two commit more entries.
@@ -238,7 +244,7 @@ impl Group {
             Votes::FromBarrier => self
                 .barrier()
                 .is_some_and(|(_, barrier_index)| barrier_index <= candidate_configuration),
-            // `InNewerConfiguration` is the right of a node whose disk was wiped. `own_incarnation_may_vote` restricts it further.
+            // `InNewerConfiguration` applies to a node whose disk was wiped. `own_incarnation_may_vote` has a further check for it.
             Votes::InNewerConfiguration | Votes::Yes => {
                 self.membership.index <= candidate_configuration
                     || self.configuration.votes(candidate)
@@ -257,7 +263,7 @@ impl Group {
         // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
         let is_proven_member = self.membership.index > Index::ZERO && !self.is_joining();
         let may_issue = is_proven_member
-            // A replica on another data directory (incarnation) than the recorded one may have lost entries.
+            // The group records the id of each member's data directory (its incarnation). With another id, entries may be lost.
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
@@ -283,10 +289,10 @@ impl Group {
     ///
     /// - The leader itself.
     /// - A peer that has replicated the change that added it.
-    /// - A witness whose latest join request (`join_round`) says that it has a barrier, if `configuration` adds no other voter.
+    /// - A witness whose latest join request says that it has a barrier, if it is the only voter that `configuration` adds.
     ///
-    /// The last case excludes other new voters, because the request may be from an earlier replica of the witness. The present replica
-    /// would then still need a barrier, so the existing voters must remain able to confirm one.
+    /// The witness must be the only new voter because its request may come from an earlier replica on the same node. The present
+    /// replica would then still need a barrier, and the existing voters must remain able to confirm one.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -300,7 +306,7 @@ impl Group {
         let is_only_added_voter = added_voters.eq([&voter]);
         let is_witness = configuration.witnesses.contains(&voter);
         let progress = leader.peers.get(&voter);
-        let join_round = leader.join_rounds.get(&voter);
+        let join_round = leader.join_rounds.get(&voter); // the leader's record of the node's join request
         let has_reported_barrier = join_round.is_some_and(|round| !round.lacks_barrier);
         voter == self.node
             || progress.is_some_and(Progress::holds_own_addition)
@@ -314,8 +320,8 @@ impl Group {
     ///
     /// 1. The present configuration has a quorum of ready voters. A voter that is part of every quorum is not enough here, because the
     ///    pending change may keep it from issuing barriers on its own (`issue_barrier_without_quorum`).
-    /// 2. `next` has a ready voter with data, which means one that is not a witness. A leader would otherwise send the witnesses no
-    ///    entries, and could confirm no read.
+    /// 2. `next` has a ready voter with data, which means one that is not a witness. Without such a voter, a leader sends no entries
+    ///    to the witnesses, and cannot confirm a read or a barrier.
     /// 3. `next` has a quorum of ready voters, or one ready voter with data is part of every quorum of `next`.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_ready_quorum = |configuration: &Configuration| {
