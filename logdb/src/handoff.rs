@@ -7,7 +7,7 @@
 //! ```text
 //! caller: add work ─▶ writer unclaimed: claim it, write until the batch is durable ─▶ release ─┐
 //! caller: add work ─▶ writer claimed: sleep until the batch is durable                         │ if work remains
-//! thread: sleep ─────────────────────────────────────────────────────── claim the writer ◀─────┘
+//! log's thread: sleep ───────────────────────────────────────────────── claim the writer ◀─────┘
 //! ```
 //! Invariants:
 //! - At most one thread has claimed the writer, and only that thread releases the claim.
@@ -15,9 +15,9 @@
 //!   thread. A caller that adds work while the writer is unclaimed either claims it or wakes that thread. Otherwise no thread
 //!   would write that work, and the caller would sleep for ever.
 //!
-//! The log's thread has one more job. Each batch's header records which earlier batch was durable. Recovery needs this *proof* to
-//! distinguish corruption from a write that a crash interrupted. The newest batch is *unproven*, because it has no successor. When
-//! the log has been idle for a while, its thread therefore appends an empty batch as the proof.
+//! The log's thread has one more job. A damaged batch is either corruption or a write that a crash interrupted, so recovery needs
+//! *proof* that a batch was durable. The header of a later batch gives that proof. The newest batch has no successor, and is
+//! *unproven*. When the log has been idle for a while, its thread therefore appends an empty batch as the proof.
 //!
 //! The log's thread does not spin before it sleeps, because spinning is slower under light load on two cores.
 //!
@@ -93,12 +93,12 @@ pub(crate) struct Handoff<Q> {
 }
 
 impl<Q: WriteQueue> Handoff<Q> {
-    /// Creates the handoff for a log whose newest durable batch is `durable_through`.
-    pub(crate) fn new(queue: Q, durable_through: u64) -> Self {
+    /// Creates the handoff for a log whose newest durable batch has the sequence number `last_durable`.
+    pub(crate) fn new(queue: Q, last_durable: u64) -> Self {
         Self {
             queue: Mutex::new(queue),
             wake: Condvar::new(),
-            durable: DurableSignal::new(durable_through),
+            durable: DurableSignal::new(last_durable),
         }
     }
 
@@ -201,7 +201,7 @@ impl<Q: WriteQueue> Handoff<Q> {
             if reason == WakeReason::IdleTimeout {
                 lock(writer).on_idle();
             }
-            // Write batches until a turn has another outcome than `Worked`.
+            // Write batches until a turn has an outcome other than `Worked`.
             let last_turn = {
                 let mut writer = lock(writer);
                 let turns = std::iter::repeat_with(|| writer.turn());

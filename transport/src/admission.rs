@@ -1,20 +1,21 @@
 //! Decides which nodes may connect and stay connected.
 //!
-//! A peer is checked at three times:
+//! A node is *refused* in three cases:
 //!
-//! 1. Early in the handshake, its node id must not be refused (`check_not_refused`). A node is *refused* if the operator has *banned*
-//!    its id, or if this process accepts no peers at all for now.
-//! 2. At the end of the handshake, its node id and its certificate are checked again ([`Admission::verify`]). A peer can prolong its
+//! - The operator has *banned* its id.
+//! - This node is *isolated*: it has started with all peers locked out, and its application has not let them in yet.
+//! - This process *yields* to a *twin*: another process runs under this node's id, and is its real owner.
+//!
+//! A peer is checked three times:
+//!
+//! 1. Early in the handshake, `check_not_refused` checks its node id.
+//! 2. At the end of the handshake, [`Admission::verify`] checks its node id again, and its certificate. A peer can prolong its
 //!    handshake, and may have been banned meanwhile.
-//! 3. A connection that outlives its handshake waits on [`Admission::revoked`], and closes when that returns. What is revoked is the
-//!    peer's admission, and not necessarily its certificate.
+//! 3. While the connection is open, its task waits on [`Admission::revoked`]. That call returns when the connection must close.
 //!
-//! A cluster may also register its nodes:
-//!
-//! - The *directory* is the Raft group that holds the cluster's metadata. It is not a file system directory.
-//! - A node's *incarnation* is the random id of its disk. It changes when the disk is wiped.
-//! - A node is *enrolled* once the directory has bound the node's id to its incarnation.
-//! - The *roster* is a node's copy of these bindings. An enrolled node exchanges Raft traffic only with peers that its roster admits.
+//! A cluster may also register its nodes in a *directory*, which is a Raft group that holds the cluster's metadata. The directory
+//! *enrols* a node by binding the node's id to its *incarnation*: the random id of its disk, which changes when the disk is wiped.
+//! An enrolled node keeps a copy of all bindings, its *roster*, and exchanges Raft traffic only with peers that the roster admits.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -54,14 +55,14 @@ pub struct Admission {
     pub(crate) book: AddressBook,
     /// Chooses between TLS and plain TCP for outgoing connections.
     pub(crate) dialler: Dialler,
-    /// Idle connections that peers have opened in advance, in case they cannot be dialled.
+    /// Idle connections that peers have opened in advance. This node uses one if it cannot dial that peer.
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
     pub(crate) twin: TwinEvidence,
     /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally rejects this node,
     /// so a recent time tells the application why it has no connections.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
-    /// While this is set, all nodes are refused. A node can start in this state, until its application ends the isolation.
+    /// While this is set, all nodes are refused.
     pub(crate) is_isolated: AtomicBool,
 }
 
@@ -98,7 +99,9 @@ impl Admission {
     }
 
     /// Checks that Raft messages and snapshots may be exchanged with a peer. `directory` is the id of the directory by which the peer
-    /// claims to be enrolled. If this node is not enrolled, it admits every peer, and updates `met_enrolled_peer_at` for an enrolled one.
+    /// claims to be enrolled.
+    ///
+    /// A node without a roster admits every peer. It only records when it has met an enrolled one.
     pub(crate) fn check_enrolment(
         &self,
         node: NodeId,
@@ -114,8 +117,10 @@ impl Admission {
 
     /// Whether the roster binds a node's id to this incarnation.
     pub(crate) fn is_in_roster(&self, node: NodeId, incarnation: u64) -> bool {
-        // A peer that claims no directory (`None`) is admitted only if the roster has its id with this incarnation.
-        self.directory().is_some() && self.check_enrolment(node, incarnation, None).is_ok()
+        // The roster may be out of date, so it also admits an unlisted peer that claims the same directory. Passing `None` as the
+        // peer's directory disables that exception.
+        let is_enrolled = self.directory().is_some();
+        is_enrolled && self.check_enrolment(node, incarnation, None).is_ok()
     }
 
     /// Waits until the roster binds the id of a connected peer to another incarnation, and returns that error.
@@ -133,8 +138,7 @@ impl Admission {
         self.banned.send_replace(nodes);
     }
 
-    /// Fails if `node` is banned, or if this process refuses all peers. It refuses all while it is isolated (which is reported as a ban),
-    /// and while it yields to a *twin*: another process that is the real owner of this node's id.
+    /// Fails if `node` is banned, if this node is isolated, or if this process yields to a twin. Isolation is reported as a ban.
     pub(crate) fn check_not_refused(&self, node: NodeId) -> Result<(), Error> {
         if self.banned.borrow().contains(&node) || self.is_isolated.load(Ordering::Relaxed) {
             return Err(Error::Banned(node.get()));
@@ -176,8 +180,8 @@ impl Admission {
         self.peer_ips.lock().values().any(|ip| *ip == address)
     }
 
-    /// Waits until the connection to `node` must close, and returns the reason. There are three reasons: `node` is banned, this process
-    /// yields to another one that owns this node's id, or the peer's certificate `chain` no longer verifies.
+    /// Waits until the peer's admission is revoked, and returns the reason: `node` is banned, this process yields to a twin, or the
+    /// peer's certificate `chain` no longer verifies. The caller must then close the connection.
     pub async fn revoked(
         &self,
         credentials: &Credentials,

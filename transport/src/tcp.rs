@@ -9,14 +9,14 @@
 //!
 //! Received messages and connection events go to the *observer*, which is the engine's callback.
 //!
-//! Further terms in this file:
+//! The life of a transport has three steps:
 //!
-//! - The *directory* is an optional replicated registry of the cluster's nodes and their addresses. It is not a directory on disk.
-//! - A node in that registry is *enrolled*, and the *roster* is the list of enrolled nodes.
-//! - A *twin* is another process that runs under the same node id.
-//! - A *standby* is an idle connection that this node opens in advance. The peer uses it if it cannot dial this node.
+//! 1. `bind` opens the listeners.
+//! 2. `set_observer` starts the background tasks. One of them is `accept_forever`, which passes each connection to `Shared::serve`.
+//! 3. `shut_down` ends the tasks.
 //!
-//! The field `links` also owns the transport's background tasks, so tasks of all kinds are started with `links.spawn`.
+//! A cluster may keep a replicated registry of its nodes and their addresses, called the *directory*. A node in that registry is
+//! *enrolled*, and the *roster* is the list of enrolled nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -69,6 +69,7 @@ struct Shared {
     /// The configuration, credentials, metrics and admission rules, which all kinds of connection use. `common.admission` also holds the
     /// state for reaching peers: the address book and the dialler.
     common: Arc<Common>,
+    /// The links to all peers. This field also owns the transport's background tasks, so `links.spawn` starts tasks of all kinds.
     links: Arc<Links>,
     snapshots: Snapshots,
     inquiries: Inquiries,
@@ -148,12 +149,13 @@ impl TcpTransport {
     }
 
     /// Whether peers have refused this process in the last few seconds. There are two possible reasons:
-    /// - Another process runs under the same node id.
+    /// - Another process, a *twin*, runs under the same node id.
     /// - The peers are enrolled in a directory, and this node is not.
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
-        // `met_enrolled_peer_at` is set only while this node is not enrolled. `is_recent` gives it the same time limit as a twin.
+        // `met_enrolled_peer_at` is set only while this node is not enrolled. Both reasons expire after the same period, which the
+        // module `twin` defines.
         twin::was_detected_recently(common)
             || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
     }
@@ -319,8 +321,8 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // A node that has lost its disk asks a group to *displace* (replace) the member with its id. `address` is that member's recorded
-    // address. The request is allowed only if no twin still runs there. `is_join_requested` says that an operator has ordered it.
+    // A node that has lost its disk is still listed as a member of its groups, at `address`. It may *displace* (replace) that member
+    // only if no other process with its node id runs there. `is_join_requested` says that an operator has told the node to join.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_ruled_out(
             &self.shared.common,
@@ -342,8 +344,9 @@ impl Transport for TcpTransport {
 
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>) {
         let ports = &self.shared.common.admission.dialler.ports;
-        // `name` sets the addresses at which the peer is dialled. `with_aliases` adds their configured alternatives.
-        self.shared.links.name(node, ports.with_aliases(addresses));
+        // `with_aliases` adds the configured alternatives of each address. `name` records the list as the peer's addresses.
+        let dial_addresses = ports.with_aliases(addresses);
+        self.shared.links.name(node, dial_addresses);
     }
 
     fn forget_peer(&self, node: NodeId) {
@@ -446,7 +449,8 @@ impl Shared {
         from: SocketAddr,
         evicted: impl Future<Output = ()>,
     ) {
-        // Each process has a random id. The handshake refuses the dialler as a twin if its node is already connected with another id.
+        // Each process has a random id, which reveals two processes that run under one node id. The handshake refuses the dialler if
+        // another process is already connected as that node.
         let connected_process_id = |node| self.links.get(node)?.process();
         let responding = Box::pin(async {
             handshake::respond(hello.await?, &self.common, connected_process_id).await
@@ -516,7 +520,7 @@ impl Shared {
 /// Accepts connections on one listener, and serves each one in its own task.
 async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Credentials) {
     let config = &shared.common.config;
-    let pending = Pending::new(config.pending_handshakes);
+    let handshake_slots = Pending::new(config.pending_handshakes);
     let mut connections = tokio::task::JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {} // removes the finished tasks
@@ -529,12 +533,12 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
             }
         };
         // Each handshake takes one of a limited number of slots. If none is free, another handshake is evicted, and its `slot.lost()`
-        // completes. An IP address is *known* if a peer has authenticated from it before. Its handshakes are evicted last, as long as
-        // they are few.
+        // completes. An IP address is *known* if a peer has authenticated from it before. A few handshakes from each known address
+        // are evicted last, so that a flood of connections cannot lock out real peers.
         let mut slot = if shared.common.admission.is_known_peer_ip(from.ip()) {
-            pending.admit_known(from.ip())
+            handshake_slots.admit_known(from.ip())
         } else {
-            pending.admit(from.ip())
+            handshake_slots.admit(from.ip())
         };
         let shared = Arc::clone(&shared);
         let credentials = credentials.clone();
@@ -547,17 +551,17 @@ async fn accept_forever(shared: Arc<Shared>, listener: Bound, credentials: Crede
     }
 }
 
-/// Keeps a standby connection open to each peer that shares a group with this node, if standbys are enabled.
+/// Keeps a standby open to each peer that shares a group with this node, if standbys are enabled.
 ///
-/// One task for each peer makes the offers. Once the peer uses a standby, this node serves it like an incoming connection. See
-/// [`standby`].
+/// A *standby* is an idle connection that this node opens in advance. The peer uses it if it cannot dial this node, and this node
+/// then serves it like an incoming connection. One task for each peer opens that peer's standbys. See [`standby`].
 async fn offer_standbys(shared: Arc<Shared>) {
     let (mut tasks, mut peers_with_task) = (tokio::task::JoinSet::new(), BTreeSet::new());
     loop {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
-        // `named` returns the members of this node's groups. Enrolment can enable standbys later, so each round tests `has_standbys`.
+        // `named` returns the members of this node's groups. Enrolment can enable standbys later, so each pass tests `has_standbys`.
         let member_links = shared
             .links
             .named()
@@ -582,7 +586,7 @@ async fn offer_standbys(shared: Arc<Shared>) {
                 peer
             });
         }
-        // The search for new members has no interval setting of its own, and borrows this short one.
+        // This loop has no setting for its interval. It reuses `introduce_after`, an unrelated delay that is suitably short.
         tokio::time::sleep(shared.common.config.introduce_after).await;
     }
 }

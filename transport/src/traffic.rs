@@ -61,7 +61,9 @@ impl Traffic {
     }
 
     /// Counts the heartbeats among messages that were dropped for lack of a connection. `Rest` counts too: it is the message with
-    /// which a leader announces a pause in its heartbeats. The dropped messages in `PeerTraffic::unsent` are added through `count`.
+    /// which a leader announces a pause in its heartbeats.
+    ///
+    /// This method does not update `PeerTraffic::unsent`. The caller does that with `count`.
     pub(crate) fn on_unsent(&self, envelopes: &[Envelope]) {
         let mut groups = self.groups.lock();
         for envelope in envelopes {

@@ -156,8 +156,10 @@ impl Authorities {
         self
     }
 
-    /// Returns the position of an unmarked CA that a list revokes, or whose trusted issuers are all marked. A CA can have several
-    /// trusted issuers, because they are matched by name. A self-issued CA is never marked.
+    /// Returns the position of a CA that must be marked as revoked, and is not marked yet. That is the case if a list revokes the CA,
+    /// or if all its trusted issuers are marked. A CA can have several issuers, because they are matched by name.
+    ///
+    /// A self-issued CA is never marked.
     fn next_to_mark_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
         self.anchors().position(|(anchor, details)| {
             let mut issuers = self
@@ -198,7 +200,8 @@ pub(crate) fn client_verifiers(
     authorities: &Authorities,
     lists: Vec<CertificateRevocationListDer<'static>>,
 ) -> Result<[Arc<dyn ClientCertVerifier>; 2], Box<dyn Error + Send + Sync>> {
-    // The extended check needs its own parsed copy of the lists. An error in it is returned only after those of the builder.
+    // The extended check needs its own parsed copy of the lists. The builder parses them too, and its errors take precedence, so
+    // `parsed` is checked after `build`.
     let parsed = lists
         .iter()
         .map(|list| OwnedCertRevocationList::from_der(list));

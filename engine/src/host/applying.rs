@@ -4,11 +4,13 @@
 //! heartbeat. The processing of one batch of tasks is called a *round*.
 //!
 //! A short round runs *inline*, which means in the shard's loop instead of on the stage's thread. A round runs inline only while
-//! the queue is empty, so tasks keep their order. The limits of a short round depend on the state machine:
+//! the queue is empty, so tasks keep their order. What counts as short depends on the state machine:
 //!
-//! - If it never blocks (`applies_inline`), the round must take at most a tenth of a tick, at the speed of the last round.
-//! - If it may block, the round has small, fixed limits, and the state machine must allow calls from any thread. The round stops at
-//!   the first entry that cannot be [applied without blocking](StateMachine::try_apply), and leaves the rest to the stage's thread.
+//! - If it never blocks (`applies_inline`), the round must be expected to take at most a tenth of a tick. The estimate uses the
+//!   speed of the last round.
+//! - If it may block, the round's entries and bytes must be within small, fixed limits. The state machine must also allow calls from
+//!   any thread. Such a round stops at the first entry that cannot be [applied without blocking](StateMachine::try_apply), and leaves
+//!   the rest to the stage's thread.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -40,7 +42,7 @@ type Tasks<M> = Vec<ApplyTask<Proposal<M>>>;
 /// The apply stage of one shard.
 pub(super) struct ApplyStage<M: StateMachine> {
     pub mailbox: Mailbox<ApplyTask<Proposal<M>>>,
-    /// `None` once the stage has stopped and its clients have been notified.
+    /// Runs the tasks against the state machine. `None` once the stage has stopped and its clients have been notified.
     applier: Mutex<Option<Applier<M, Proposal<M>>>>,
     /// The number of tasks that entered the mailbox and whose results have not been reported yet.
     queued: AtomicUsize,
@@ -99,15 +101,17 @@ impl<M: StateMachine> ApplyStage<M> {
     }
 }
 
+// `Inner` is the state that all threads of the host (the node's engine) share.
 impl<M: StateMachine> Inner<M> {
     /// Decides where a shard's tasks run. If they should run inline, returns them for [`Self::apply_inline`]. Otherwise queues
     /// them for the stage's thread, and returns an empty vector.
     pub(super) fn queue_or_return_tasks(&self, shard_id: usize, mut tasks: Tasks<M>) -> Tasks<M> {
         let (mut entries, mut bytes, mut has_other_work) = (0, 0, false);
+        // This pass measures the tasks. It also removes each `Save` task that cannot run yet.
         tasks.retain(|task| {
             match task {
                 // `Save` takes a point-in-time copy of the state for a snapshot. That copy holds memory until it is written, so the
-                // task may run only if a snapshot thread is already waiting to write it. Otherwise:
+                // task runs only if a snapshot thread is already waiting to write it. If none is, the snapshot is postponed:
                 // 1. The task is dropped, and `SnapshotWork::Begin` is queued for the snapshot threads.
                 // 2. The next free snapshot thread asks the shard for a new `Save` task, and waits for the copy.
                 ApplyTask::Save(group, _) if !self.snapshot_queues.reserve_waiting_thread(*group) => {
@@ -150,6 +154,7 @@ impl<M: StateMachine> Inner<M> {
         if tasks.is_empty() {
             return;
         }
+        // The applier keeps the entries that would block. The follow-up task makes the stage's thread run a round for them.
         let mut follow_up_task = None;
         self.apply_round(shard_id, |applier| {
             let round = applier.try_run(tasks);
@@ -226,7 +231,7 @@ impl<M: StateMachine> Inner<M> {
         let applied_indexes = round.marks;
         let applied = (!applied_indexes.is_empty()).then_some(ShardInput::Applied(applied_indexes));
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
-        // A detached group is moving to another shard, and takes its waiting proposals along.
+        // A detached group is moving to another shard. Its apply state, which holds its waiting proposals, moves with it.
         let detached = round.detached.into_iter();
         let detached =
             detached.map(|(group, apply_state)| ShardInput::Detached(group, apply_state));

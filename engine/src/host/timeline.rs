@@ -88,6 +88,8 @@ impl Timeline {
     ///   what it waited for.
     /// - The time of any earlier stage without a record counts towards the next recorded stage.
     /// - Stages that took no time are omitted.
+    ///
+    /// For example, `Queue` has ended at 1 s, `Log` at 3 s, and `end` is at 10 s. The result is queue 1 s, log 2 s and peers 7 s.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
         // The loop walks backwards. `later_name` and `later_end` describe the stage whose start is not known yet. That stage starts

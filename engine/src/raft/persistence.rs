@@ -36,7 +36,7 @@ pub(super) struct PendingWrite {
 impl Group {
     /// Collects all unwritten changes into one write. A new commit index alone causes no write, because Raft can recover it.
     pub(super) fn queue_write(&mut self) {
-        // This copy has the written commit index, so it differs from the written hard state only if the term or the vote has changed.
+        // This is the current term and vote, with the commit index of the last write. Comparing it ignores a new commit index.
         let with_written_commit = HardState {
             commit: self.writes.hard_state.commit,
             ..self.hard_state
@@ -95,10 +95,10 @@ impl Group {
         !self.writes.pending.is_empty()
     }
 
-    /// Returns a hard state whose commit index covers the durable entries that were handed to the state machine. The result is `None`
-    /// if the written commit index covers them already.
+    /// Returns the hard state that the driver writes at shutdown, or `None` if the written commit index is high enough already.
     ///
-    /// The driver writes it at shutdown, so that the next start can apply these entries again even without a quorum.
+    /// Its commit index is that of the last entry that is both durable and queued for the state machine (`applying`). The next start
+    /// can then apply the entries up to that index again, even without a quorum.
     pub(crate) fn unwritten_commit(&self) -> Option<HardState> {
         let commit = self.log.applying().min(self.log.durable());
         (commit > self.writes.hard_state.commit).then_some(HardState {
@@ -116,8 +116,8 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
-        // `history` lists the past leaders that wrote this log, in order to detect diverged logs. The current leader's entries replace
-        // the truncated ones, so the replica adopts that leader's list.
+        // `history` records which leaders wrote this log, so that replicas can detect diverged logs. The end of the log comes from
+        // the current leader after a truncation, so the replica adopts that leader's record.
         self.history.on_tail_replaced();
     }
 
@@ -133,19 +133,19 @@ impl Group {
             .is_some_and(|write| write.age >= limit)
     }
 
-    /// Whether the completion of the pending writes would commit, apply or send anything. If not, the driver may delay its report of
-    /// that completion.
+    /// Whether the replica needs `on_durable` promptly, because that call would commit, apply or send something. If not, the driver
+    /// may delay the call.
     pub(crate) fn awaits_disk(&self) -> bool {
         let (durable, configuration) = (self.log.durable(), &self.configuration);
         let is_commit_ahead_of_disk = durable < self.log.commit();
         is_commit_ahead_of_disk
             || match &self.role {
-                // The driver sends a follower's votes and acknowledgements itself, without reporting the completion first.
+                // The driver holds a follower's votes and acknowledgements, and sends them itself when the write is durable.
                 Role::Follower => false,
                 Role::Leader(leader) => {
-                    // The leader's own write matters in four cases:
+                    // The followers can normally commit an entry without the leader's copy. That copy matters in four cases:
                     // - It is the only voter.
-                    // - Witnesses (voters without data) get an entry only after that write.
+                    // - Witnesses (voters without data) get an entry only after it is durable on the leader.
                     // - The group is recovering from a lost quorum, so a commit needs all remaining members (`survivors`).
                     // - A peer has already stored more than the leader, so the leader's copy may complete a quorum.
                     configuration.voters.len() < 2

@@ -11,6 +11,9 @@
 //! A read that arrives during a round must wait for a later round. A leader never reuses a round number, so a delayed echo cannot
 //! confirm a later read.
 //!
+//! The echoes have a second use. An idle group may **quiesce** (pause its heartbeats), but only after its peers have echoed a recent
+//! round.
+//!
 //! # Follower reads
 //!
 //! A follower requests the read index from the leader. A request with the leader's term proves the same as an echo: the follower
@@ -56,8 +59,9 @@ pub enum ReadMode {
     Index,
     /// A lease confirms it without a round (thesis §6.4.1). Reads can be stale if clocks drift more than `drift_ticks` allows.
     ///
-    /// A follower's promise not to vote lasts at least `election_ticks - 1` tick periods. The lease must expire in that time, so the
-    /// leader's clock must advance by at least `election_ticks - drift_ticks` periods.
+    /// The lease lasts `election_ticks - drift_ticks` ticks on the leader's clock. It must end before a follower's promise not to vote
+    /// does, which lasts at least `election_ticks - 1` ticks on that follower's clock. With 10 election ticks and 2 drift ticks, the
+    /// leader's clock must thus advance by 8 ticks while a follower's clock advances by 9.
     ///
     /// This mode needs `check_quorum`. Keeping the promises also slows down elections in two cases:
     /// - A report that the leader's node is down does not shorten the election timeout.
@@ -82,8 +86,7 @@ pub struct Reader {
 pub struct ReadRounds {
     /// The number of the last round that was sent. Rounds count from 1, so round 0 means "none".
     sent: u64,
-    /// The value of `sent` when the group was last active. An idle group may *quiesce* (pause its heartbeats) once its peers have
-    /// echoed a later round.
+    /// The value of `sent` when the group was last active. The group may quiesce once its peers have echoed a later round.
     last_round_before_activity: u64,
     /// The number and the send time of each recent round, for leases.
     sent_at: VecDeque<(u64, Moment)>,
@@ -91,7 +94,7 @@ pub struct ReadRounds {
     echoed: LiteMap<NodeId, u64>,
     /// The *open* rounds, oldest first: those that have reads, and that a quorum has not echoed yet.
     open: SmallQueue<OpenRound>,
-    /// Decides whether a round may start while others are open.
+    /// Decides whether a round may start while others are open. That is allowed only on a slow link.
     overlap: Overlap,
     /// The *queued* reads, which wait for the next round to open.
     waiting: Vec<Reader>,
@@ -186,9 +189,9 @@ impl ReadRounds {
     /// Whether the group may quiesce as far as this peer is concerned. Both of these conditions must hold:
     ///
     /// - No round is open.
-    /// - The peer has echoed a round that was sent after the latest activity. If no such round exists yet, the last round is enough.
+    /// - The peer has echoed a round that was sent after the latest activity. If none was sent since, it has echoed the last round.
     ///
-    /// Requiring the newest round would prevent quiescence whenever a round trip exceeds the heartbeat interval.
+    /// Any round after the activity is enough. If a round trip exceeds the heartbeat interval, the newest round is never echoed in time.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
         let first_round_after_activity = self.last_round_before_activity + 1;
         let needed = self.sent.min(first_round_after_activity);

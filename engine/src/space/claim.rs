@@ -29,7 +29,7 @@ impl Claim {
         Self { account, id }
     }
 
-    /// Claims `bytes` more. Each priority must leave some space free for more important work, and the call fails if too little
+    /// Claims `bytes` more. `priority` determines how much space must stay free for more important work, and the call fails if less
     /// would remain. Queries the file system, and may block.
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
@@ -54,8 +54,8 @@ impl Claim {
 
     /// Records that the file is complete, and releases the claimed bytes that were not written.
     ///
-    /// A received snapshot still has to be installed, which makes the state machine's files grow by `growth_bytes`. That many bytes
-    /// stay claimed.
+    /// A snapshot from a peer still has to be installed, which makes the state machine's files grow. The loan records that growth as
+    /// `growth_bytes`, and that many bytes stay claimed.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.update(self.id, |record| {
             record.unwritten_bytes = record.loan.map_or(0, |loan| loan.growth_bytes);

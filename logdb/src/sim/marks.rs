@@ -43,7 +43,7 @@ impl Marks {
         std::mem::take(&mut self.reclaimed.lock())
     }
 
-    /// Returns the group and last index of the blocks that were reported as unreadable since the last call.
+    /// Returns the group and last index of the entries that were reported as unreadable since the last call.
     pub fn take_unreadable(&self) -> Vec<(GroupId, Index)> {
         std::mem::take(&mut self.unreadable.lock())
     }

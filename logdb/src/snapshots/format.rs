@@ -25,8 +25,8 @@
 //!   the trailer's bytes, and needs no other chunk for that. Only the file checksum distinguishes two different states with the same
 //!   group, index and term. A correct state machine never produces such states.
 //!
-//! The running checksum must not directly follow the bytes that it covers. The CRC-32 of any data followed by its own CRC-32 is a
-//! constant, so all files would then have the same file checksum.
+//! The order of the trailer's fields matters. The CRC-32 of any data followed by its own CRC-32 is a constant. If the running checksum
+//! directly followed the bytes that it covers, all files would therefore have the same file checksum.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

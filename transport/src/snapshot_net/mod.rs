@@ -66,7 +66,7 @@ struct Shared {
     store: Arc<dyn SnapshotStore>,
     /// The origin of [`Self::now`].
     time_origin: Instant,
-    /// The acknowledged bytes and the total bytes of each active outgoing transfer.
+    /// The acknowledged bytes and the total bytes of each active outgoing transfer. The key names its group, receiver and index.
     progress: Mutex<BTreeMap<Travelling, (u64, u64)>>,
 }
 
@@ -100,7 +100,8 @@ impl Snapshots {
         }
     }
 
-    /// Queues a snapshot for a peer. The send is aborted if the peer has no known address.
+    /// Queues a snapshot for a peer. `link` is that peer's link for Raft messages, which has its addresses.
+    /// The send is aborted if the peer has no known address.
     pub fn send(&self, envelope: Envelope, link: Option<Arc<Link>>) {
         self.sends.send(envelope, link);
     }
@@ -131,13 +132,13 @@ impl Snapshots {
 
     /// Serves an incoming snapshot connection until it ends. `incarnation` is the id of the sender's data directory.
     pub async fn receive(&self, stream: Stream, (node, incarnation): (NodeId, u64)) {
-        let ends = Ends {
+        let endpoints = Ends {
             from: node,
             incarnation,
             to: self.shared.common.config.node,
         };
         let error = if let Some(_slot) = self.serving_slots.take(node) {
-            receive::serve(&self.shared, &self.receiver, stream, ends).await
+            receive::serve(&self.shared, &self.receiver, stream, endpoints).await
         } else if let Some(_slot) = self.refusing_slots.take(node) {
             receive::refuse(&self.shared, stream).await
         } else {

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
 //! | Does not lead | The other history takes precedence (`Group::yields_to_other_history`). |
-//! | Stops serving | It has no leader, and expects none: it must not lead, has no quorum without the rivals, or has waited too long. |
+//! | Stops serving | It has no leader, and expects none (`Group::is_stopped_by_conflict`). |
 //! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 //!
 //! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
@@ -65,8 +65,8 @@ struct Rival {
 impl Conflict {
     /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
     ///
-    /// A membership at index zero does not count. It is either the placeholder for a rival that has reported none (`on_diverged_log`),
-    /// or an initial membership that no committed change has confirmed.
+    /// A membership's `index` is the log index of its last change. A membership at index zero does not count: it is either empty,
+    /// because the rival has reported none, or an initial membership that no committed change has confirmed.
     fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
@@ -78,7 +78,11 @@ impl Conflict {
 }
 
 impl Group {
-    /// Whether the replica has stopped serving because of its rivals.
+    /// Whether the replica has stopped serving because of its rivals. It stops if it has no leader, and one of these holds:
+    ///
+    /// - The voters that are not rivals form no quorum.
+    /// - It has been without a leader for `LEADERLESS_TIMEOUTS` election timeouts.
+    /// - The other history takes precedence.
     pub(crate) fn is_stopped_by_conflict(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
@@ -149,30 +153,28 @@ impl Group {
     ///
     /// The other history takes precedence in three cases:
     ///
-    /// - A quorum of the other history lists this node as a member.
-    /// - This replica's state dates from before a rival joined the group. In step 3, A's state dates from before B's join.
-    /// - This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
+    /// - `rival_quorum_lists_this_node`: A quorum of the other history lists this node as a member.
+    /// - `rival_joined_later`: This replica's state dates from before a rival joined the group, as A's state does in step 3.
+    /// - `rival_knows_earlier_disk`: This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
     pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
         let own = &*self.membership;
-        // This call compares the initial members (founders) of `own` with its present members. The members count as unchanged if the
-        // founders are unknown.
+        // A membership remembers the group's initial members, its founders. Passing `own` twice compares its founders with its own
+        // present members. The result is false if the founders are unknown.
         let has_changed_members = own.founders_differ_from(own);
-        // The second case. The rival knows this node as a member, so both were in one group. This replica still has the initial
-        // members and no record of the rival, so its state is taken to date from before the rival's join.
+        // A rival that knows this node was once in a group with it. If this replica still has the initial members and no record of
+        // that rival, the replica has missed the rival's join.
         let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
             let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
             let this_node_knows_rival = own.incarnations.contains_key(rival_node);
             rival_knows_this_node && !this_node_knows_rival && !has_changed_members
         };
-        // The third case.
         let rival_knows_earlier_disk = |reported: &Membership| {
             self.is_new_initial_member
                 && reported.has_other_incarnation(self.node, self.incarnation)
         };
-        // The first case.
         let rival_quorum_lists_this_node = conflict
             .membership_of_rival_quorum()
             .is_some_and(|reported| reported.members.contains_key(&self.node));
@@ -195,11 +197,12 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// Uncommitted entries normally prove a conflict only if they are in a leader's log. In a leaderless conflict,
-    /// `Group::on_history_summary` treats the log with the later last term as a leader's, because it could win an election. Otherwise:
+    /// The result changes how `Group::on_history_summary` compares the two logs. It normally ignores the uncommitted entries of a
+    /// replica that does not lead, because they may still be replaced. In a leaderless conflict, it also counts the uncommitted entries
+    /// of the log with the later last term, because that log could win an election. Without this exception:
     ///
     /// 1. A leader's uncommitted entries contradict a replica's committed ones. The two become rivals, and the leader steps down.
-    /// 2. Those uncommitted entries no longer count as proof, so both replicas drop the conflict.
+    /// 2. The next comparison ignores those uncommitted entries, so both replicas drop the conflict.
     /// 3. The former leader is elected again.
     pub(in crate::raft) fn is_leaderless_conflict(
         &self,
@@ -211,24 +214,14 @@ impl Group {
 
     /// Whether the sender remains a rival although its summary (`theirs`) shows no conflict.
     ///
-    /// The result is true only for a rival that led in some term T (`append_term`), and sent an append that contradicted a committed
-    /// entry of this replica. The sender remains a rival while it is in term T. After that, it remains one if all of these hold:
+    /// Summaries can miss a conflict that an append has revealed. For example, this replica has committed entry 20 of term 1. The
+    /// leader of term 2 then sends another entry 20, the *contradicting entry*. Term 2 is the `append_term` here.
+    ///
+    /// The sender remains a rival while it is in that term. In a later term, it remains one if all of these hold:
     ///
     /// - It does not lead.
-    /// - Its log would win this replica's vote, because this replica's log ends before term T.
-    /// - It may still have the contradicting entry. That is assumed if its log ends in term T, or if its log ends in a later term and
-    ///   its commit index is lower than this replica's.
-    ///
-    /// The commit index matters because the contradicting entry lies at an index that this replica has committed. A rival that has
-    /// committed less may still have the entry in its uncommitted tail, which the comparison of summaries can miss. Once the rival has
-    /// committed as much, that index is committed in both logs, and the comparison is trusted.
-    ///
-    /// A last term after T does not prove that the contradicting entry is gone, because later entries can follow it. If the rival were
-    /// dropped on that evidence alone:
-    ///
-    /// 1. Two rivals lead in turn.
-    /// 2. Each appends an entry of a later term to the other's log.
-    /// 3. This replica keeps electing them.
+    /// - It would win this replica's vote, because this replica's log ends before `append_term`.
+    /// - It may still have the contradicting entry.
     pub(in crate::raft) fn is_still_contradicting(
         &self,
         sender: Sender,
@@ -239,6 +232,12 @@ impl Group {
         };
         let (their_commit_index, _) = theirs.commit;
         let has_committed_less = their_commit_index < self.log.commit();
+        // A log that ends in a later term can still have the contradicting entry, followed by newer ones. If a later term ended the
+        // conflict, two rivals with that entry could lead in turn for ever: each would append an entry of its new term to the other's
+        // log, and this replica would then vote for that other rival.
+        //
+        // The summaries are trusted again once the rival has committed as much as this replica. The index of the contradicting entry
+        // is then committed in both logs.
         let may_still_have_entry = theirs.last_term() == append_term
             || (theirs.last_term() > append_term && has_committed_less);
         let would_win_vote = self.log.last_term() < append_term;
@@ -272,7 +271,8 @@ impl Group {
         };
         let conflict = self.history.conflict.get_or_insert_default();
         conflict.rivals.insert(sender.node, rival);
-        // The node may have passed an earlier check of its history. That result is discarded, with the messages that wait for a check.
+        // An earlier comparison may have found that the sender shares this replica's history. That result is discarded, and so are
+        // the sender's messages that wait for a comparison.
         self.discard_history_checks(sender.node);
         let must_step_down = self.yields_to_other_history() && !matches!(self.role, Role::Follower);
         if must_step_down || self.leader == Some(sender.node) {
@@ -376,7 +376,7 @@ impl Group {
     }
 }
 
-/// Whether the block has a client command: a normal entry that is neither empty nor a maintenance command.
+/// Whether the block (a run of log entries) has a client command: a normal entry that is neither empty nor a maintenance command.
 ///
 /// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
 /// from being deleted while its history needs its vote.

@@ -5,12 +5,13 @@
 //! A leader of three voters needs only one follower for a quorum. That is the **needed** follower, and the other one is **spare**.
 //! The leader delays only its messages to the spare follower. A follower may delay its acknowledgement of committed entries.
 //!
-//! The needed follower is normally the one that was faster most recently. The two swap roles if the spare follower responds first
-//! despite its delay.
+//! The leader chooses the needed follower by two rules:
 //!
-//! A follower is also the needed one, even if it is slow, while a client of its node waits for an entry or a commit index. If that
-//! follower stalls, each write waits for the delayed messages to the spare one. This affects at most five writes: the needed
-//! follower then lacks more than `MAX_LAG_ENTRIES` committed entries, and no further message is delayed.
+//! 1. If a client of one follower's node waits for an entry or a commit index, that follower is needed, even if it is slow.
+//! 2. Otherwise the follower that last responded first is needed. The two thus swap roles if the spare one is first despite its delay.
+//!
+//! If the needed follower stalls, writes commit only through the delayed messages to the spare one. This slows at most five writes:
+//! the needed follower then lacks more than `MAX_LAG_ENTRIES` (4) committed entries, and no further message is delayed.
 //!
 //! No safety rule depends on this choice, because Raft tolerates any delay.
 //! `docs/internals/architecture.md#the-spare-follower` describes the effect on clients.
@@ -32,9 +33,10 @@ impl Group {
             return None;
         };
         let (configuration, commit) = (&self.configuration, self.log.commit());
-        // No unapplied configuration change has an index above `pending_conf_change`.
+        // `pending_conf_change` is an upper bound for the indexes of all unapplied configuration changes.
         let are_conf_changes_committed = leader.pending_conf_change < commit;
-        // One follower is enough only among three voters with data, while no transfer or configuration change is in progress.
+        // One follower is enough only among three voters, none of them a witness (a voter without data). No leadership transfer and
+        // no configuration change may be in progress.
         // The quorum is then the leader and that follower, so the leader's own disk must not lag behind the commit index.
         let may_have_spare = configuration.voters.len() == 3
             && configuration.outgoing.is_empty()
@@ -45,13 +47,13 @@ impl Group {
         if !may_have_spare {
             return None;
         }
-        let mut voters = leader
+        let mut followers = leader
             .peers
             .iter()
             .filter(|(id, _)| configuration.voters.contains(id));
         // Exactly two of the peers must be voters. The leader is the third voter then.
         let (Some((&first_id, first)), Some((&second_id, second)), None) =
-            (voters.next(), voters.next(), voters.next())
+            (followers.next(), followers.next(), followers.next())
         else {
             return None;
         };
@@ -73,6 +75,7 @@ impl Group {
         } else {
             (second, first, first_id)
         };
+        // A peer is cut off if a message to it may have been lost, and it has not responded since.
         let is_replicating = |peer: &Progress| {
             peer.state == ProgressState::Replicate && !peer.is_paused() && !peer.is_cut_off()
         };
@@ -86,8 +89,8 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
-            // Linearizable reads wait for a quorum's responses to a heartbeat, and the needed follower's response completes that quorum.
-            // The reads therefore do not wait for the spare follower's copy, which may be delayed. Any other heartbeat is sent at once.
+            // While a read round is open, heartbeats confirm the leadership for linearizable reads. The needed follower's response is
+            // enough for that, so the spare follower's heartbeat may be delayed. Any other heartbeat is sent at once.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }

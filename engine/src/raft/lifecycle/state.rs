@@ -1,14 +1,14 @@
 //! The state of a replica that is joining or leaving its group. This file only stores it, and the parent module interprets it.
 //!
-//! A **joining** replica is new, and has not installed its first snapshot yet. Its node may have been a member before, and have
-//! forgotten entries that it acknowledged. The replica therefore counts for no quorum until it has a **barrier**: a commit index
-//! that a quorum has confirmed. It then votes only if the candidate's log and applied configuration both reach that index.
+//! Most replicas are ordinary **members**. The other states are:
 //!
-//! A replica that may have lost votes or entries is **quarantined**. It never votes, and must leave the group and join again. It also
-//! gets a barrier, and believes a report of its removal only if the sender has applied up to that index.
+//! - **Joining**: The replica is new, and has not installed its first snapshot yet.
+//! - **Quarantined**: The replica may have lost votes or entries. It never votes, and must leave the group and join again.
+//! - **Stopped**: The replica is about to be deleted, but may hold the last copy of some data. The node first **exports** that data to
+//!   a file.
 //!
-//! A replica that is about to be deleted may hold the last copy of some data. It is then **stopped**, so that the node can first
-//! **export** that data to a file.
+//! A joining or quarantined replica cannot rely on its own log to know how far the group has come. It therefore asks the group for
+//! its current commit index, which a quorum must confirm. That index is the replica's **barrier**.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +32,7 @@ struct Details {
     awaiting: Option<AwaitingMembership>,
     /// This node's pending request to join or leave the group.
     membership_goal: Option<MembershipGoal>,
-    /// Peers' reports of configurations that exclude this replica.
+    /// Peers' reports that the group has removed this replica: their configurations exclude it.
     removal_notices: Option<RemovalNotices>,
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     rejoins_as: Option<Member>,
@@ -46,17 +46,22 @@ struct Details {
 /// The state of a joining or quarantined replica.
 #[derive(Debug)]
 struct AwaitingMembership {
-    /// The barrier, or the state of the request for it. A quarantined replica may have forgotten that it once left and rejoined.
-    /// Its barrier lies after any such rejoin, so a peer that has applied up to the barrier cannot be reporting that old removal.
+    /// The barrier, or the state of the request for it. The barrier protects the replica from outdated peers:
+    ///
+    /// - A joining replica votes only for a candidate whose log and applied configuration both reach the barrier. Its node may have
+    ///   been a member before, and the candidate must have the committed entries that the node acknowledged then.
+    /// - A quarantined replica believes a report of its removal only if the sender has applied up to the barrier. An older report may
+    ///   concern an earlier removal, after which the replica has rejoined.
     barrier: Barrier,
-    /// The highest log index that a leader has sent to a joining replica: the commit index in an append, or the index assigned to a
-    /// forwarded proposal. A heartbeat counts as index zero, and `None` means that none of these messages has arrived.
+    /// The highest log index that a leader has reported to a joining replica, or `None` before the first report. An append reports
+    /// its commit index, the response to a forwarded proposal reports the proposal's index, and a heartbeat reports zero.
     ///
-    /// Three decisions use it:
+    /// The replica has no current membership yet, so this index is its only evidence of when the group added it:
     ///
-    /// - The replica ignores a report of its removal from a peer that has applied less. That peer may not know of its addition yet.
-    /// - The replica's request to leave carries this index. The leader refuses it if the membership has changed at a later index.
-    /// - Any `Some` value shows that the group may already count the replica as a member (`may_count_as_member`).
+    /// - A peer that has applied less may not know of the addition. The replica ignores that peer's report of its removal.
+    /// - The replica's request to leave carries this index, and the leader refuses it if the membership has changed since. A delayed
+    ///   request thus cannot remove a node that has rejoined.
+    /// - After any report, the group may count the replica as a member, so the node must not simply delete it.
     leader_reported_index: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,

@@ -5,9 +5,10 @@
 //! call: one of its ids and roles, and one that also covers its addresses. Snapshots pass them to new members.
 //! `docs/node-api.md#repeated-bootstrap` lists the calls that a member accepts.
 //!
-//! The digests are encoded as a [note](crate::compat::notes), an optional extension that earlier releases ignore. In memory they
-//! are kept inside the otherwise unrelated field `Membership::formats`, because a new private field would break the released API of
-//! `Membership`.
+//! In an encoded membership, the digests are a [note](crate::compat::notes): an optional extension that earlier releases ignore.
+//!
+//! In memory, they are in `Membership::formats.founders`. They have nothing to do with formats, but a new private field in
+//! `Membership` itself would break its released API.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -127,28 +128,29 @@ impl Membership {
         own.is_some() && own == other.formats.founders.digests
     }
 
-    /// Whether a `Bootstrap` with the membership `call` needs no change, because it lists the present members or repeats the call
-    /// that created this group.
+    /// Whether a `Bootstrap` with the membership `call` is a repetition, which needs no change. It is one if it lists any of these:
+    ///
+    /// - The present members.
+    /// - The founders, with their original addresses.
+    /// - The founders, with the present address of each one that is still a member. Addresses can be corrected after the founding.
+    ///
+    /// If the founders are unknown, the members that the call and the group have in common decide (`MIN_COMMON_MEMBERS`).
     pub(crate) fn is_repeated_by(&self, call: &Self) -> bool {
         if self.members == call.members {
             return true;
         }
-        let requested = Digests::of(&call.members);
+        let call_digests = Digests::of(&call.members);
         // `common` has a pair of records for each node that is both in the call and in the present membership.
         let listed = call.members.iter();
         let mut common = listed.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
         match self.formats.founders.digests {
-            Some(founders) if founders == requested => true,
-            // The call differs from the original one. It is still a repetition if it has the founders' ids and roles, and lists the
-            // present address of each founder that is still a member. Those addresses may have been corrected since.
+            Some(founders) if founders == call_digests => true,
             Some(founders) => {
-                founders.roles == requested.roles
+                founders.roles == call_digests.roles
                     && common.all(|(in_call, present)| in_call.address == present.address)
             }
-            // The founders are unknown. A call with the present ids and roles, but other addresses, is no repetition: it asks to
-            // correct those addresses.
-            None if Digests::of(&self.members).roles == requested.roles => false,
-            // Any other call is judged by the number of its members that are still in the group.
+            // The call has the present ids and roles, so only its addresses differ. It asks to correct them, and is no repetition.
+            None if Digests::of(&self.members).roles == call_digests.roles => false,
             None => common.count() >= call.members.len().min(MIN_COMMON_MEMBERS),
         }
     }
