@@ -187,8 +187,8 @@ impl SnapshotDir {
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        // A group keeps only one corrupt file, and each one that this loop meets replaces the previous one. The sort puts the files
-        // that were set aside earlier (`Damaged`) before the `Complete` ones, so a file that turns out to be corrupt now is kept.
+        // A group keeps only one corrupt file: the last one that this loop meets. The sort puts `Damaged` names before `Complete` ones,
+        // so a newly found corrupt file replaces one that was set aside earlier.
         names.sort_unstable();
         for name in names {
             match name {
@@ -220,13 +220,13 @@ fn list_or_set_aside(files: &Files, group: GroupId, index: Index) -> Result<(), 
     let opened = files.disk.open(&name).map_err(ReadError::from);
     let header = opened.and_then(|file| Ok(Opened::read(file)?.header));
     // The match returns, unless the file is corrupt.
-    let what = match header {
+    let damage = match header {
         Ok(header) if (header.group, header.snapshot.index) == (group, index) => {
             files.add_listed(header, None); // `None`: no disk space is reserved for an existing file
             return Ok(());
         }
         Ok(_) => "it says that it is another snapshot",
-        Err(ReadError::Format(FormatError::Damaged(what))) => what,
+        Err(ReadError::Format(FormatError::Damaged(damage))) => damage,
         Err(ReadError::Format(FormatError::Newer(found))) => {
             let known = SNAPSHOT_FORMAT_VERSION;
             return Err(Error::NewerSnapshot { name, found, known });
@@ -235,7 +235,7 @@ fn list_or_set_aside(files: &Files, group: GroupId, index: Index) -> Result<(), 
         Err(ReadError::Io(error)) if is_directory_or_missing(error.kind()) => return Ok(()),
         Err(ReadError::Io(error)) => return Err(Error::io("reading a snapshot")(error)),
     };
-    files.set_aside_found(group, index, what);
+    files.set_aside_found(group, index, damage);
     Ok(())
 }
 

@@ -11,12 +11,13 @@
 //!
 //! request, response = | u32 length | u32 crc32 | bytes |
 //! ```
-//! The receiver of a request depends on the tag at its beginning:
+//! A request may begin with a tag, which decides who serves it on the peer:
 //!
-//! - The transport itself serves the requests that find peers (`discovery.rs`), and those that offer the connection as a *standby*
-//!   (`standby.rs`). The receiver keeps a standby connection open, and uses it later if it cannot dial the caller.
-//! - The application gets all other requests. It uses inquiries to monitor other nodes. It cannot use the client API of those nodes,
-//!   because a node has the credentials of a peer, but not those of a client.
+//! - `discovery::TAG` marks a request that finds peers. The transport serves it.
+//! - `standby::TAG` offers the connection as a *standby*. The peer's transport keeps the connection open, and uses it later if it cannot
+//!   dial the caller.
+//! - The application gets all other requests, and uses them to monitor other nodes. The client API cannot serve that purpose, because
+//!   a node has the credentials of a peer, but not those of a client.
 //!
 //! A caller may also open a *tunnel* instead of sending a request. The connection then carries an opaque byte stream (`tunnel.rs`).
 //!
@@ -91,7 +92,7 @@ impl Inquiries {
 
     /// Serves one inquiry. `peer` holds the sender's node id and its incarnation, which is the random id of its data on disk.
     ///
-    /// Returns `Some` with the connection if the peer opens a tunnel, which the caller must then serve. Returns `None` otherwise.
+    /// Returns `Some` with the connection if the peer opens a tunnel, which is not served here. Returns `None` otherwise.
     pub async fn serve(
         &self,
         common: &Common,

@@ -10,9 +10,9 @@
 //! - The group's metadata in the log.
 //! - The peers. It is sent in `Message::Removed`, which despite its name is the general report of a replica's membership.
 //!
-//! Earlier releases have fixed both encodings. Neither has a spare field, but both contain a membership. The summary is therefore
-//! attached to that membership, and is detached after decoding. It is encoded as a [note](super::notes): an optional field of the
-//! membership, which earlier releases skip.
+//! Earlier releases must be able to read both, so neither encoding can gain a field. Both contain a membership, however. The summary
+//! is therefore attached to that membership, and is detached after decoding. It is encoded as a [note](super::notes): an optional
+//! field of the membership, which earlier releases skip.
 //!
 //! The note's text is hexadecimal numbers, separated by spaces: a head of six numbers, and then four for each mark.
 

@@ -35,12 +35,8 @@ impl ShardMap {
         push: impl FnOnce(usize) -> T,
     ) -> T {
         let moved = self.moved.read();
-        push(
-            moved
-                .get(&group)
-                .copied()
-                .unwrap_or(group.0 as usize % shard_count),
-        )
+        let default_shard = group.0 as usize % shard_count;
+        push(moved.get(&group).copied().unwrap_or(default_shard))
     }
 
     /// Assigns a group to `shard`. The callback `transfer` hands the group to that shard. It runs while the map is locked, so

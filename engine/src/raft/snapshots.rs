@@ -39,8 +39,8 @@ impl Group {
         if !peer.recent_active || !peer.snapshot_retry.is_due(leader.ticks) {
             return false;
         }
-        // The peer continues with the entries after the snapshot, so this log must still be able to supply all of those.
-        // `state_floor` is the last index that it cannot supply, because that entry is compacted or unreadable.
+        // `state_floor` is the index of the last entry that is compacted or unreadable. The snapshot must reach that index, because the
+        // peer gets all later entries from this log.
         let last_unavailable = self.log.state_floor();
         let min_index = match peer.state_missing {
             // The peer has requested a snapshot at index `requested` or later. It also needs the current membership, because an older
@@ -48,14 +48,15 @@ impl Group {
             Some(requested) => requested.max(last_unavailable).max(self.membership.index),
             None => last_unavailable,
         };
-        // The peer would refuse a snapshot whose membership omits it, or disagrees on whether it is a witness. In place of such a
-        // snapshot, the leader asks `source` for one that includes the current membership.
+        // The peer would refuse a snapshot whose membership omits it, or disagrees on whether it is a witness.
         let suits_peer = |snapshot: &Snapshot| {
             let configuration = snapshot.membership.configuration();
             configuration.contains(to)
                 && configuration.witnesses.contains(&to)
                     == self.configuration.witnesses.contains(&to)
         };
+        // `source.snapshot` returns the newest snapshot if it reaches the given index, and otherwise arranges for a new one. The second
+        // call asks for a snapshot with the current membership, which always suits the peer.
         let found = source.snapshot(min_index).filter(suits_peer);
         let found = found.or_else(|| source.snapshot(min_index.max(self.membership.index)));
         let Some(snapshot) = found else {
@@ -103,8 +104,13 @@ impl Group {
         peer.on_snapshot_ended(outcome);
     }
 
-    /// Requests a snapshot from the leader. The request names the lowest acceptable index. Index zero has a special meaning: the
-    /// sender is joining, and has no log.
+    /// Requests a snapshot from the leader. The request names the lowest acceptable index:
+    ///
+    /// | The replica | Lowest acceptable index |
+    /// |---|---|
+    /// | Is not joining. | That of its last compacted or unreadable entry, so that its log continues after the snapshot. At least 1. |
+    /// | Is joining. | Zero, which tells the leader that the replica is joining and has no log. |
+    /// | Is joining, and has declined a snapshot in this term. | The next index after that snapshot, or the leader would resend it. |
     ///
     /// A joining replica that does not know its barrier yet requests the barrier instead.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
@@ -114,7 +120,6 @@ impl Group {
         // `barrier_state` exists for as long as the replica is joining. Its `entry` is the barrier's term and index, which is `None`
         // until the group has responded.
         let Some(barrier_state) = self.lifecycle.barrier() else {
-            // The replica is not joining, so it must not name index zero. Its own log must be able to continue after the snapshot.
             let min_index = self.log.state_floor().max(Index(1));
             return self.send(leader, snapshot_request(min_index));
         };
@@ -122,7 +127,6 @@ impl Group {
         if !is_barrier_known {
             return self.request_barrier([leader]);
         }
-        // A replica that has declined a snapshot in this term asks for a newer one. The leader would otherwise send the same one again.
         let declined = barrier_state.declined;
         let declined_in_term = declined.filter(|(term, _)| *term == self.term());
         let min_index = declined_in_term.map_or(Index::ZERO, |(_, index)| index.next());
@@ -169,10 +173,13 @@ impl Group {
         self.install(snapshot);
     }
 
-    /// Replaces the log and the state with a snapshot, unless it is stale, has a future term, or omits this replica.
+    /// Installs a snapshot. The first case that applies decides:
     ///
-    /// A log that has the snapshot's last entry is kept. All earlier entries match then (Raft §5.3), and the replica may have
-    /// acknowledged later ones. In that case the snapshot only advances the commit index, or restores a lost state.
+    /// 1. The snapshot is stale, or has an implausible index or term. It is ignored.
+    /// 2. The log has the snapshot's last entry. The log is kept, because all earlier entries match (Raft §5.3), and the replica may
+    ///    have acknowledged later ones. The snapshot only restores a lost state, or advances the commit index.
+    /// 3. The snapshot conflicts with a committed entry, or its membership omits this replica. It is ignored.
+    /// 4. The snapshot replaces the log and the state.
     fn install(&mut self, snapshot: Snapshot) {
         let Snapshot { index, term, .. } = snapshot;
         // An index in the upper half of the `u64` range can only come from a faulty peer, and could overflow later.
@@ -202,8 +209,8 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        // `history` lists the leaders that wrote this log, in order to detect diverged logs. It must be told that the snapshot has
-        // replaced the log's tail, because its list may describe the discarded entries.
+        // `history` lists the leaders that wrote this log, in order to detect diverged logs. The list may describe the discarded
+        // entries, so the replica adopts the current leader's list.
         self.history.on_tail_replaced();
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write

@@ -32,7 +32,7 @@ impl<P, R> Shard<P, R> {
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
-        // The replica replaces no earlier one, so it inherits no vote, and `rejoins_as` is `None`.
+        // The replica replaces no earlier one, so it inherits no vote and does not rejoin.
         self.create(group, description, HardState::default(), None, Some(reply));
     }
 
@@ -59,7 +59,7 @@ impl<P, R> Shard<P, R> {
             },
         };
         description.membership.record_founders();
-        // As in a bootstrap, the replica inherits no vote, and `rejoins_as` is `None`.
+        // As in a bootstrap, the replica inherits no vote and does not rejoin.
         self.create(group, description, HardState::default(), None, Some(reply));
         self.with_replica(group, |replica, turn| {
             replica.record_snapshot(snapshot.clone());
@@ -104,7 +104,8 @@ impl<P, R> Shard<P, R> {
         self.creation_writes.push((write, reply));
     }
 
-    /// Returns the group's membership, if this node has a replica of it, or is deleting that replica in order to join again.
+    /// Returns the group's membership, if this node has a replica of the group. That includes a replica that is being deleted in order
+    /// to *rejoin*: to join again as an empty replica, after its disk was wiped or rolled back.
     fn membership_of(&self, group: GroupId) -> Option<&Membership> {
         let existing = self
             .groups
@@ -126,8 +127,7 @@ impl<P, R> Shard<P, R> {
         if !membership.members.contains_key(&self.turn.config.node) {
             return Err(BootstrapError::NotAMember);
         }
-        // A group that this node is leaving or has left cannot be bootstrapped again. A node that deletes its replica only in
-        // order to rejoin still counts as having the group.
+        // A group that this node is leaving or has left cannot be bootstrapped again. A deletion for a rejoin is not a leave.
         let is_rejoining = self.membership_before_rejoin(group).is_some();
         if self.is_being_removed(group) && !is_rejoining {
             return Err(BootstrapError::Leaving(group));

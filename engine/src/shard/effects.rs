@@ -93,8 +93,8 @@ pub enum ShardInput<P, R> {
     Recover(GroupId, BTreeSet<NodeId>, RecoveryBasis, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
-    /// Suspends this node's requests to lead the groups that prefer it, until [`ShardInput::LeadAgain`]. The requests would undo the
-    /// node's transfers of leaderships to other nodes. This input itself transfers nothing.
+    /// Suspends this node's requests to lead the groups that prefer it, until [`ShardInput::LeadAgain`]. A node that gives its
+    /// leaderships away would otherwise request them back. This input itself transfers nothing.
     GiveWay,
     /// Resumes this node's requests to lead the groups that prefer it.
     LeadAgain,

@@ -6,9 +6,12 @@
 //! A node above its limit **offers** leaderships to other voters, in one **round** per election timeout. A voter that is below its
 //! own limit accepts an offer by requesting the leadership.
 //!
-//! A leadership is **unrequested** if it was transferred to this node without this node's request. An operator has moved it, or the
-//! former leader is shutting down or has a failing disk. An offer could undo that transfer, so such a leadership is not offered,
-//! and causes no offers of other groups.
+//! For example, three nodes are the voters of 60 groups. Each node has a fair share of 20 and a limit of 25. A node that leads 30 groups
+//! offers 5 of them.
+//!
+//! A leadership is **unrequested** if it was transferred to this node without this node's request. That happens when an operator
+//! moves it, or when the former leader shuts down or has a failing disk. An offer could undo that transfer, so such a leadership is
+//! not offered, and causes no offers of other groups.
 //!
 //! The transfers terminate, because a leadership moves only to a node below its limit, or to a preferred leader that never offers
 //! that group. Nodes that run an earlier release ignore offers, and make none.
@@ -20,7 +23,7 @@ use crate::types::{GroupId, NodeId};
 
 /// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
 const FIXED_POINT_ONE: u64 = 720_720;
-/// A node with fewer leadable groups than this has no limit.
+/// A node that is eligible to lead fewer groups than this ([`LeadableGroup`]) has no limit.
 const MIN_LEADABLE_GROUPS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;
@@ -110,8 +113,8 @@ impl LeaderBalance {
 
     /// Whether the limit allows this node to request the leadership of a group whose preferred leader it is.
     ///
-    /// If all groups that prefer this node fit within its limit, the request is always allowed, and the node offers other groups to
-    /// compensate. Otherwise the node must be below its limit.
+    /// If all groups that prefer this node fit within its limit, the request is always allowed. A node that exceeds its limit in this
+    /// way later offers groups that prefer other nodes. If the groups do not fit, the node must be below its limit.
     pub(super) fn limit_allows_preferred_request(&self) -> bool {
         let all_preferred_groups_fit = self.preferred_count <= self.limit();
         all_preferred_groups_fit || self.is_below_limit()

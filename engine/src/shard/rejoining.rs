@@ -1,21 +1,23 @@
 //! Brings a replica back into its group after its node's disk was wiped or replaced.
 //!
 //! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). A replica
-//! with another incarnation is **uncounted**: it does not count towards a quorum until it has rejoined.
+//! with another incarnation is **uncounted**: it does not count towards a quorum. A **rejoin** makes it count again:
 //!
-//! ```text
-//! uncounted ─▶ deleted ─▶ asks to join ─▶ the leader removes the former incarnation ─▶ learner ─▶ its desired role
-//! ```
-//! The *desired role* is the role, such as voter, that the replica has in the end. The replica serves nothing until then. It stores
-//! its desired role and address in the log, so that the rejoin continues after a restart. Otherwise a node that restarts as a learner
-//! would never be promoted, and the group would lack a voter.
+//! 1. A peer reports a membership that has this node's former incarnation. The replica stops serving (`advance_rejoin`).
+//! 2. The replica chooses its **desired role and address** (`on_uncounted`). The default is what the group has recorded for the node.
+//!    The application can name another role or address in a `Join` call, or another address in a `Bootstrap` call.
+//! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
+//! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A voter with data starts as a learner.
+//! 5. The rejoin ends when the replica has its desired role and address (`end_rejoin`). The replica then serves again.
 //!
-//! By default, the replica requests the role and address that its group has recorded. The application can name others in a `Join`
-//! call, or a new address in a `Bootstrap` call. The replica's Raft logic (its *core*, the field `raft`) receives the role and address
-//! as a [`DesiredMembership`], and sends the join requests. The core's `rejoins_as` returns them for as long as the rejoin lasts.
+//! The replica's Raft logic (its *core*, the field `raft`) sends the join requests. Its `rejoins_as` returns the desired role and
+//! address while the rejoin lasts. The log stores them too, so that the rejoin continues after a restart. Otherwise a node that
+//! restarts as a learner would never be promoted, and the group would lack a voter.
 //!
-//! A replica whose disk was rolled back to an older copy rejoins in the same way. It is **quarantined**: it may have lost votes or
-//! entries, so it counts for no quorum (`raft/extensions/quarantine.rs`).
+//! A replica whose disk was rolled back to an older copy rejoins in the same way. It is **quarantined** first: it may have lost votes
+//! or entries, so it counts for no quorum (`raft/extensions/quarantine.rs`).
+//!
+//! A **shard** is the event loop that runs the replica. Its [`Turn`] holds the state that all of its replicas share.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -67,11 +69,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Makes the replica stop serving and ask to join as `desired_member`. Called after a rollback. Also called for a newly created or
-    /// loaded replica, if its stored metadata names a desired role and address.
+    /// Makes the replica stop serving, and ask to join with the role and address in `desired_member`.
     ///
-    /// The call has no effect if the replica already has that role and address. A completed rejoin stays in the stored metadata until
-    /// the next membership change, so a restart can still find it there.
+    /// It is called after a rollback, and for a newly created or loaded replica whose stored metadata records a rejoin. That record
+    /// stays until the next membership change, even if the rejoin is complete. The call has no effect in that case.
     pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.is_member_as(&desired_member) {
             return;
@@ -91,7 +92,7 @@ impl<P, R> Replica<P, R> {
     ///
     /// A leader replaces a peer's incarnation only when the peer repeats its request after a delay. The peer uses that time to check
     /// that no other process runs with its node id. One check covers all groups, so the delay is skipped if another group on this
-    /// shard (event loop) has already accepted the new incarnation.
+    /// shard has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -118,7 +119,7 @@ impl<P, R> Replica<P, R> {
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
         if self.phase() == Phase::Exporting {
-            return; // the replica may hold the last copy of a write, so its data must be saved to a file first
+            return; // the replica may hold the last copy of a write, so its data must be exported (saved to a file) first
         }
         if let Some(reported_membership) = self.raft.report_of_other_incarnation().cloned() {
             self.on_uncounted(turn, reported_membership);
@@ -135,7 +136,8 @@ impl<P, R> Replica<P, R> {
     /// Stops serving, because a peer's membership records another incarnation of this node. If the rejoin may start, the replica is
     /// deleted, and an empty one then takes its place and asks to join (`removal.rs`).
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
-        if self.failure().is_none() {
+        let is_still_serving = self.failure().is_none();
+        if is_still_serving {
             let remedy = match turn.rejoin_policy {
                 RejoinPolicy::Automatic => "it rejoins when the other voters have a quorum",
                 RejoinPolicy::Manual => "remove this member, and add it again",
@@ -143,8 +145,8 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` chooses the desired role and address. It returns `None` while a replica with data waits for a quorum to
-        // confirm that it is uncounted. `set_rejoins_as` stores the choice, and thereby starts the rejoin.
+        // `rejoin_member` chooses the desired role and address. A rejoin deletes the replica's data, so a replica that may have data
+        // gets `None` until a quorum has confirmed that it is uncounted.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -153,10 +155,13 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles the leader's refusal of the rejoin. The replica usually retries, because an operator can fix the cause. It gives up
-    /// if the group has recorded a different role for it, or if the application waits in a `Leave` call to take it out of the group.
+    /// Handles the leader's refusal of the rejoin. The replica usually retries, because an operator can fix the cause. It gives up in
+    /// two cases:
+    ///
+    /// - The group has recorded a different role for this node.
+    /// - The application wants this node to leave the group, and waits in a `Leave` call.
     pub(super) fn on_rejoin_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
-        // `transitions()` returns the state that a replica needs only temporarily. A repeated reason is not logged again.
+        // A repeated reason is not logged again.
         let previous_reason = self.transitions().last_rejoin_refusal.replace(reason);
         if previous_reason != Some(reason) {
             tracing::warn!(group = %self.group, %reason, "the leader refuses this replica's return");
@@ -185,15 +190,15 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Returns `(address, has_join_caller)` if the outgoing `envelope` asks to replace this node's former incarnation:
-    /// - `address` is where to look for a *twin*, which is another running process with this node's id.
-    /// - `has_join_caller` is whether a `Join` call is waiting.
+    /// Returns what the transport needs to check for a *twin*, which is another running process with this node's id. A rejoin must
+    /// not replace a twin (`transport/src/twin.rs`).
     ///
-    /// A rejoin must not replace a twin (`transport/src/twin.rs`):
-    /// - Before the node asks to rejoin, it connects to the address that the group has recorded for its id.
-    /// - If a twin responds there, the node does not ask.
-    /// - If a twin has responded earlier and is silent now, it may just be restarting. The node then asks only during a `Join`
-    ///   call.
+    /// The result is `(address, has_join_caller)` if the outgoing `envelope` asks to replace this node's former incarnation:
+    ///
+    /// - `address` is the one that the group has recorded for this node. The transport dials it first, and does not send the request
+    ///   if a twin responds.
+    /// - `has_join_caller` is whether the application waits in a `Join` call. A twin that was detected earlier, but does not respond
+    ///   now, may just be restarting. The request is then sent only during such a call.
     pub(crate) fn address_to_check_for_twin(
         &self,
         envelope: &Envelope,

@@ -74,8 +74,10 @@ impl Supervision {
     /// Returns the log's capacity for this group's new entries: `Free`, `Busy` or `Full`. `log_space` is its capacity for an ordinary
     /// group.
     ///
-    /// The log reports `Full` while a reserve of disk space is still left. The control plane's groups may use that reserve. The log
-    /// also grants it to a group whose quorum needs this replica to commit the entries that free space (`has_reserve_for`).
+    /// The log already reports `Full` when only a reserve of disk space is left. Two kinds of group may use that reserve:
+    ///
+    /// - The control plane's groups.
+    /// - A group that cannot commit the entries that free space without this replica (`has_reserve_for`).
     pub(crate) fn log_space_for(&self, group: GroupId, log_space: Room, log: &dyn Log) -> Room {
         match log_space {
             Room::Full if self.is_control_group(group) && log.has_reserve() => Room::Free,

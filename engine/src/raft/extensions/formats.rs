@@ -16,9 +16,13 @@
 //! after that point halts at the first command of the new format.
 //!
 //! A group also records its **founding format**: the format of the nodes that created it. A new release can thus treat new groups
-//! differently. The founding format has no field of its own. It is **packed** into the upper 16 bits of the `u32` that holds the
-//! group's format, where earlier releases preserve it. An announcement is packed too: it has the node's format in the lower bits, and
-//! the founding format that the announcing replica knows in the upper bits.
+//! differently. The founding format has no field of its own. It is **packed** into the upper bits of an existing `u32`, where earlier
+//! releases preserve it:
+//!
+//! | Packed number | Lower 16 bits | Upper 16 bits |
+//! |---|---|---|
+//! | `Formats::group_format` | The group's format | The founding format |
+//! | An announcement | The announcing node's format | The founding format that the announcing replica knows |
 
 use std::collections::BTreeMap;
 
@@ -116,8 +120,9 @@ impl Formats {
         if lowest > FIRST_FORMAT {
             group_format = group_format.max(lowest);
         }
-        // The lowest founding format is kept, so a single zero (unknown) makes it unknown for the group. An announcement of the first
-        // format is skipped, however: its sender was downgraded to a release without founding formats, so its zero means nothing.
+        // The group keeps the lowest announced founding format. For example, 3 and 2 give 2, while 3 and 0 (unknown) give 0.
+        // An announcement of `FIRST_FORMAT` is skipped. Its sender was downgraded to a release that has no founding formats, so its
+        // upper bits are always zero.
         let unpacked = announcements.values().map(|&packed| unpack(packed));
         let from_newer_releases = unpacked.filter(|(format, _)| *format > FIRST_FORMAT);
         let announced_founding_formats = from_newer_releases.map(|(_, founded_in)| founded_in);
@@ -175,8 +180,8 @@ impl Group {
         // first. A node with incarnation 0 has none to record.
         let is_incarnation_settled =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A replica that rejoins after losing its disk does not announce until it has its final role. The missing announcement thus
-        // marks an unfinished rejoin:
+        // A replica that rejoins after losing its disk does not announce until it has its final role. A missing announcement thus
+        // marks an unfinished rejoin, which matters in this case:
         // 1. A voter loses its disk, and is added again as a learner.
         // 2. The node loses its disk once more, before the promotion.
         // 3. `Group::rejoin_member` finds a learner without an announcement, and concludes that the node should be a voter.
@@ -187,9 +192,10 @@ impl Group {
 
     /// Counts a tick, and announces this node's format if that is necessary.
     ///
-    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost. It does so sooner
-    /// if it applies another configuration change, which resets `retry_ticks`: the leader refuses an announcement that was made for
-    /// an older membership.
+    /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost.
+    ///
+    /// The leader refuses an announcement that was made for an older membership. Applying a configuration change therefore resets
+    /// `retry_ticks`, so that the follower announces again without that delay.
     pub(in crate::raft) fn announce_format(&mut self) {
         if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;

@@ -89,8 +89,12 @@ impl Lineage {
 
     /// Returns this lineage with the mark of a new leader, whose commit index is `commit`.
     ///
-    /// A full lineage first drops one mark. That is normally the oldest one that may be dropped (`pinned_mark_count`). It is the newest
-    /// one if the newer half of the marks is uncommitted. If a full lineage always dropped the oldest:
+    /// A full lineage first drops one mark:
+    ///
+    /// - Normally, it drops the oldest mark that is not pinned (`pinned_mark_count`).
+    /// - If the newer half of the marks describes uncommitted entries, it drops the newest mark.
+    ///
+    /// Without the second rule:
     ///
     /// 1. The group's replicas have two different histories. A replica of one history wins many elections, but commits nothing.
     /// 2. The marks of these terms displace the older marks, which prove that the histories differ.
@@ -133,8 +137,8 @@ impl Lineage {
         })
     }
 
-    /// Returns how many of the oldest marks are never dropped: 0 if the founding is known, and 1 if it is not. In the latter case the
-    /// oldest mark identifies the history. Without that mark:
+    /// Returns the number of *pinned* marks, which are never dropped. If the founding is unknown, the oldest mark is pinned, because
+    /// it identifies the history instead. Without that mark:
     ///
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.
@@ -206,9 +210,11 @@ impl HistorySummary {
     /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
     /// then differ although no mark proves it.
     ///
-    /// The check needs the mark of that entry's term, and the next mark, which shows where the term ends. A mark can also be missing
-    /// because a leader of an earlier release has drawn none. Marks are dropped only from a long lineage, so a missing mark counts as
-    /// dropped only if at least `RETAINED_MARKS / 2` later marks exist.
+    /// The check needs two marks: that of the entry's term, and the next one, which shows where the term ends. For example, `other`
+    /// has last committed an entry of term 3. A lineage that keeps only the marks of terms 20 to 35 cannot check that entry.
+    ///
+    /// A missing mark may also never have existed, because a leader of an earlier release draws none. Only a long lineage drops marks,
+    /// so a missing mark counts as dropped only if at least `RETAINED_MARKS / 2` later marks exist.
     pub(in crate::raft) fn has_dropped_marks_needed_by(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
@@ -221,10 +227,10 @@ impl HistorySummary {
         was_term_marked && may_have_dropped_marks && (lacks_mark_of_term || lacks_next_mark())
     }
 
-    /// Returns a copy of this summary that counts as a leader's if its log has a newer last term than that of `other`.
+    /// Returns a copy of this summary, and sets `leads` in it if this replica could become the leader of `other`.
     ///
-    /// Such a replica would get the vote of `other` (Raft §5.4.1), and could become its leader. The copy has `leads` set, so that
-    /// [`Self::contradicts`] considers its uncommitted entries too.
+    /// A replica with a newer last term would get the vote of `other` (Raft §5.4.1). With `leads` set, [`Self::contradicts`] considers
+    /// the replica's uncommitted entries too.
     pub(in crate::raft) fn as_leader_if_electable_by(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
@@ -272,8 +278,8 @@ pub(in crate::raft) enum Relation {
 /// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The whole stored lineage, if the replica may have lost its log ([`super::quarantine`]). `summary` omits the marks of lost
-    /// entries, but those still show which founding the replica stems from.
+    /// The whole stored lineage, if the replica is *quarantined*: it may have lost its log ([`super::quarantine`]). `summary` omits the
+    /// marks of lost entries, but those marks still show which founding the replica stems from.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
@@ -319,7 +325,8 @@ impl Evidence<'_> {
     /// Otherwise one of these suffices:
     ///
     /// - The replicas have a mark or an incarnation in common.
-    /// - The evidence is too thin to separate them: the peer has sent only its membership, or one may be a lagging initial member.
+    /// - The peer has sent only its membership, and no incarnation contradicts it.
+    /// - One replica may be an initial member of the other's group that is too far behind to have any evidence.
     fn may_share_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_same_founding(other).unwrap_or_else(|| {
@@ -330,8 +337,8 @@ impl Evidence<'_> {
                 .is_disjoint(&peer.recorded_incarnations)
                 || self.recorded_incarnations.contains(&peer.node_incarnation)
                 || peer.recorded_incarnations.contains(&self.node_incarnation);
-            // A node that has left the group, or runs an earlier release, sends an empty summary with its membership. The two
-            // memberships may have no member in common, so the same founding is assumed unless an incarnation contradicts it.
+            // A node that has left the group, or runs an earlier release, sends an empty summary with its membership. That membership
+            // may share no member with this replica's even within one history, so the lack of a common incarnation proves nothing.
             let is_membership_only = *peer.summary == HistorySummary::default()
                 && !self.has_other_incarnation(peer)
                 && !peer.has_other_incarnation(self);
@@ -352,9 +359,10 @@ impl Evidence<'_> {
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // This function is called only if at least one founding is unknown. If this replica knows its founding, the other replica
-        // therefore does not, and its group may date from an earlier release. If that group has also recorded incarnations, this
-        // replica may belong to a second founding, made later with a newer release.
+        // At most one of the two replicas knows its founding, or this function would not be called. The following case is excluded:
+        // 1. The other's group was founded on an earlier release, so it has no founding number. It has recorded incarnations.
+        // 2. The group is founded a second time, on a newer release.
+        // 3. This replica belongs to the second founding, so it has a founding number.
         let may_be_second_founding =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

@@ -61,8 +61,8 @@ const NEXT_TICK: u32 = 1;
 pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
-    /// The leader that has quiesced this follower. It stays set when the follower wakes, until that leader sends another message or
-    /// the election timer restarts. `check_leader_silence` watches this node meanwhile.
+    /// The leader that has quiesced this follower, and whose node `check_leader_silence` watches. Waking does not clear the field.
+    /// It is cleared when that leader sends another message, or when the election timer restarts.
     pub leader: Option<NodeId>,
     /// On a leader, the ticks since the last input that wakes a replica, such as a client's request.
     pub idle_ticks: u32,
@@ -111,8 +111,8 @@ impl Group {
 
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn needs_ticks(&self) -> bool {
-        // This timer measures a promise not to vote, which only read leases need. It also runs without leases, however, for the first
-        // election timeout after a restart.
+        // For read leases, a follower promises not to vote for one election timeout. A restart counts as such a promise even without
+        // leases, so this timer also runs after each restart.
         let is_promise_timer_running = self.election.promise_elapsed < self.limits.election_ticks;
         !self.writes.pending.is_empty()
             || is_promise_timer_running
@@ -123,7 +123,7 @@ impl Group {
             || self.log.applying() < self.log.commit() // committed entries are not queued for the state machine yet
     }
 
-    /// Wakes the replica, unless the input is a tick, completes earlier work, or is part of quiescing.
+    /// Wakes the replica if `input` requires it. Ticks, completions of earlier work, heartbeat responses and `Quiesce` do not.
     pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
         let stays_quiesced = match input {
             Input::Tick
@@ -250,11 +250,13 @@ impl Group {
 
     /// Whether this leader may quiesce. It must have no pending work, a quorum must be up to date, and each peer must allow it:
     ///
-    /// | The peer | It allows quiescence |
-    /// |---|---|
-    /// | Is reachable. | If it is up to date. |
-    /// | Is disconnected: it may have missed a message, as when its connection closes. | If it is a voter that may lead. |
-    /// | Has connected again, but has not responded yet. | No. The heartbeats continue until it responds. |
+    /// | The peer's state | Meaning | The peer allows quiescence |
+    /// |---|---|---|
+    /// | Reachable | No message to it is suspected lost. | If it is up to date. |
+    /// | Disconnected | It may have missed a message, as when its connection closes. | If it is a voter with data (`may_lead`). |
+    /// | Reconnected | Its node has connected again, but it has not responded yet. | No. The heartbeats continue until it responds. |
+    ///
+    /// `Progress::is_cut_off` is true in the last two states.
     fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -307,14 +309,13 @@ impl Group {
     ///
     /// A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
-        // The sender is *unconfirmed* if this follower did not know it as the leader yet, or if it was reported down. The follower
-        // does not quiesce then. Otherwise:
+        // The follower stays awake if it did not know the sender as its leader yet, or if the sender was reported down. Otherwise:
         // 1. The leader's node dies.
         // 2. `PeerDown` overtakes its last `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
         let is_leader_unconfirmed = self.leader != Some(from) || self.election.is_leader_down;
-        // A leader quiesces only when its whole log is committed, so a longer log here shows that newer entries have overtaken the
-        // `Quiesce`. One of them may remove this replica, and no leader would wake it after that.
+        // The leader's log ended at `commit` when it quiesced. If this log is longer, newer entries have overtaken the `Quiesce`.
+        // One of them may remove this replica, and no leader would wake it after that.
         let is_stale = commit < self.log.last();
         self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
@@ -323,7 +324,7 @@ impl Group {
         // The follower commits only as far as its log is known to match the leader's.
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // A state machine halts at an entry that it cannot apply. It then requests no snapshot, even if it lacks its data.
+        // A replica that has halted at an entry that it cannot apply requests no snapshot, even if it needs one.
         let wants_snapshot = self.log.needs_snapshot() && !self.log.is_halted();
         let may_lack_committed_entries = commit > commit_limit;
         // In the first three cases, the follower stays awake, and its response wakes the leader.
@@ -345,8 +346,11 @@ impl Group {
 
 /// Whether a follower that this input wakes should send a `WakeUp` to its leader.
 ///
-/// After a `PeerDown` the leader is unreachable. A message from the leader shows that it is awake, unless that message is a `WakeUp`,
-/// which a leader also sends when it stops leading.
+/// It should, except in two cases:
+///
+/// - The input is a `PeerDown`, so the leader is unreachable.
+/// - The input is a message from the leader, which shows that the leader is awake. A `WakeUp` does not count, because a leader also
+///   sends one when it stops leading.
 fn should_wake_leader(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from != leader || envelope.message.is_wake_up_call(),
@@ -391,8 +395,8 @@ impl Group {
             return;
         }
         self.quiescence.leader = None;
-        // The silent leader now counts as down, as after a `PeerDown`. A replica whose election timer has expired since it woke has
-        // already forgotten that leader, so it has none to mark.
+        // The silent leader counts as down, as after a `PeerDown`. `self.leader` is already `None` if the election timer has expired
+        // since the replica woke.
         let still_follows_silent_leader = self.leader.is_some();
         self.election.is_leader_down = still_follows_silent_leader;
         // The election timer restarts with this replica's delay in the failover order. A replica that has already sent a pre-vote takes

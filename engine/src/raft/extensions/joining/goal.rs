@@ -5,13 +5,13 @@
 //!
 //! Terms:
 //!
-//! - A replica is **joining** from its creation until it installs its first snapshot. Its request is **pending** for longer: until
-//!   the node has the requested role and address.
+//! - A replica is **joining** from its creation until it installs its first snapshot. Its join is **pending** for longer: until the
+//!   node has the requested role and address. For example, a learner that awaits its promotion is not joining, but its join is pending.
 //! - A joining replica has an empty log, so it cannot recognise a candidate that lacks committed entries. It therefore requests a
 //!   recent commit index, its **barrier**, and never votes without one ([`crate::raft::extensions::barrier`]).
 //! - A **witness** is a voter that stores no data. It is added as a voter at once, while any other node starts as a learner.
-//! - An **incarnation** is the random id of a node's data directory, which changes when the disk is wiped. The group records the
-//!   incarnation of each member. The leader removes a wiped member before it adds that node again.
+//! - An **incarnation** is the random id of a node's data directory, which changes when the disk is wiped. A node is **wiped** while
+//!   the group still records an earlier incarnation of it. The leader removes that incarnation before it adds the node again.
 //!
 //! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. Its new replica starts with the
 //! term and vote of the earlier one, if the node still stores them.
@@ -159,9 +159,7 @@ impl Group {
         }
     }
 
-    /// Whether this replica is joining as a *new* witness.
-    ///
-    /// The result is `false` for a *wiped* witness: the group still lists an earlier incarnation of its node, and must remove it first.
+    /// Whether this replica is joining as a *new* witness, that is, one whose node is not wiped.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.requested_member().map(|requested| requested.role);
         role == Some(MemberRole::Witness)
@@ -169,8 +167,18 @@ impl Group {
             && !self.group_has_other_incarnation()
     }
 
-    /// Sends a join request, and a barrier request if one is needed. A leader asks only to change its own address, and handles that
-    /// request itself.
+    /// Sends a join request, and a barrier request if one is needed. The order of the two depends on the node:
+    ///
+    /// | The node | It requests its barrier | It sends `Join` |
+    /// |---|---|---|
+    /// | A new non-witness | At once | At once |
+    /// | A wiped non-witness | After the group has removed its earlier incarnation | At once |
+    /// | A new witness | At once | When its barrier is durable |
+    /// | A wiped witness | At once, because it is a voter as soon as it is added again | At once |
+    ///
+    /// A wiped witness cannot wait for its barrier, because a leader of an earlier release would not respond to the barrier request.
+    ///
+    /// A leader asks only to change its own address, and handles that request itself.
     fn send_join_request(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,
@@ -188,10 +196,8 @@ impl Group {
         peers.extend(self.lifecycle.contacts());
         peers.remove(&self.node);
         let wants_witness_role = request.member.role == MemberRole::Witness;
-        // The leader must not count on the vote of a witness that lacks its barrier. A learner has no vote, and needs no such flag.
+        // A witness without a barrier does not vote, and this flag tells the leader so. A learner has no vote, and needs no such flag.
         let lacks_barrier = wants_witness_role && self.awaits_barrier();
-        // A wiped node requests no barrier until the group has removed its earlier incarnation. The exception is a wiped witness,
-        // because it is a voter as soon as it is added again.
         let is_wiped = self.group_has_other_incarnation();
         if self.awaits_barrier() && (wants_witness_role || !is_wiped) {
             self.request_barrier(peers.clone());
@@ -203,8 +209,6 @@ impl Group {
             request: Box::new(request),
             lacks_barrier,
         };
-        // Only a new witness holds `Join` back until it has its barrier. A wiped witness cannot wait, because a leader of an earlier
-        // release would not respond to its barrier request. It does not vote meanwhile, and `lacks_barrier` tells the leader so.
         let is_new_witness = self.joins_as_witness();
         if !is_new_witness {
             return self.send(to, join);
@@ -241,8 +245,8 @@ impl Group {
         if !self.configuration.contains(self.node) {
             return; // The removal is applied. The replica waits until the remaining members confirm it (`extensions/removal.rs`).
         }
-        // The leader refuses the change if the membership has changed after this index. A delayed request thus cannot remove a node
-        // that has rejoined since.
+        // The leader refuses the change if the membership has changed after `expected_index`. A delayed request thus cannot remove a
+        // node that has rejoined since.
         let expected_index = if self.is_joining() {
             // The stored membership may be that of an earlier replica on this node, so an index from the leader is used instead. The
             // fallback of zero is the strictest value: the leader then refuses the change if the membership has ever changed.
@@ -277,10 +281,10 @@ impl Group {
         if leader.transferee.is_some() || !self.may_append_conf_change() {
             return;
         }
-        // Each peer that may lead is eligible. There is only one attempt, so equal peers need no rotation.
+        // The filter accepts each peer. `rotation` would vary the choice among equally good peers, but there is only one attempt.
         let transferee = self.best_transferee(/* rotation */ 0, |_| true);
         let goal = self.lifecycle.membership_goal_mut();
-        // The flag is read and set in one step, so only the first call that gets here tries a transfer. Without a goal, none is tried.
+        // Only the first call that gets here tries a transfer. Without a goal, none is tried.
         let had_tried_transfer =
             goal.is_none_or(|goal| std::mem::replace(&mut goal.has_tried_transfer, true));
         match transferee {
