@@ -1,5 +1,7 @@
-//! The *reserve*: unused files that are kept ready for the log's future *segments* (its files). The *writer* appends *batches* (durable
-//! writes) to the *active* segment. Before that segment is full, a background thread provides two unused files:
+//! Keeps unused files ready for the log to grow into. These files are the log's *reserve*.
+//!
+//! The log is a sequence of files, called *segments*. The writer thread appends batches of records to the last one, the *active*
+//! segment. Before that segment is full, a background thread provides two unused files:
 //!
 //! - The *prepared segment* is the next one. It has its final name `<id>.seg`, and the directory is synced. Switching to it
 //!   costs the writer no I/O.
@@ -14,10 +16,10 @@
 //! 3. The log waits for space until an operator deletes something.
 //!
 //! A segment that the log no longer needs is *retired*: it waits in a queue until it is *recycled*, which renames it to a spare or
-//! deletes it. Any other spare is a new file, which is created as `new.tmp`, and renamed once its length is synced. Spares beyond
-//! the first are optional, and are deleted as soon as other work needs their space.
+//! deletes it. If recycling yields too few spares, a new file is created as `new.tmp`, and renamed once its length is synced. Spares
+//! beyond the first are optional, and are deleted as soon as other work needs their space.
 //!
-//! The [`Account`] tracks the volume's free space. It refuses work of a lower [`Priority`] earlier as the volume fills up.
+//! The [`Account`] tracks the volume's free space. As the volume fills up, it refuses work of the lowest [`Priority`] first.
 //!
 //! This module also writes the *index file* of each full segment, which recovery reads instead of that segment. It deletes the
 //! index file before the segment's file is reused.
@@ -67,7 +69,7 @@ struct QueuedIndexFile {
     segment: SegmentId,
     file_bytes: u64,
     index_file: IndexFile,
-    /// Whether the segment is full, or the log was shut down in it.
+    /// Why the segment gets no more batches: it is full, or the log was shut down.
     ending: Ending,
 }
 
@@ -215,7 +217,7 @@ impl Reserve {
     }
 
     /// Measures the free space, and returns whether ordinary entries may be accepted. The writer calls it at each new
-    /// segment, and after each MiB.
+    /// segment, and after each MiB that it has written.
     pub(crate) fn refresh_space(&self) -> bool {
         self.account.measure();
         let has_space = self.has_space_for(Priority::Entries);
@@ -359,7 +361,7 @@ impl Reserve {
         let old_name = match pool.spares.pop() {
             Some(spare) if bytes == self.segment_bytes => spare,
             unsuitable => {
-                pool.spares.extend(unsuitable); // a spare of the wrong size goes back into the pool
+                pool.spares.extend(unsuitable); // a spare, if any, is too small for `bytes`, and goes back into the pool
                 self.create_tmp(bytes)?;
                 TMP.to_owned()
             }
@@ -380,7 +382,7 @@ impl Reserve {
 
     /// Allocates a file of `bytes` under the name [`TMP`]. The account sets that space aside meanwhile.
     fn create_tmp(&self, bytes: u64) -> io::Result<()> {
-        let _claim = self.account.claim(Priority::Accepted, bytes)?;
+        let _claim = self.account.claim(Priority::Accepted, bytes)?; // this priority may use all free space
         self.disk.allocate(TMP, bytes).map(drop)
     }
 
@@ -476,6 +478,7 @@ impl Reserve {
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
         // `should_free_space` returns true if free space is low, or if a request for space was refused since the last round.
         let is_space_needed = self.account.should_free_space(&mut pool.refusals);
+        // The pattern matches while at least two spares remain.
         while is_space_needed && let [_, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;
             pool.spares.pop();

@@ -52,7 +52,8 @@ impl Zeroing {
         self.mean_bytes = (self.mean_bytes * (MEAN_BATCHES - 1) + bytes) / MEAN_BATCHES;
         let end = offset + bytes;
         self.written = self.written.max(end);
-        let is_due = self.written < file_bytes.min(end + SMALL_BATCH_BYTES);
+        let next_small_batch_end = file_bytes.min(end + SMALL_BATCH_BYTES);
+        let is_due = self.written < next_small_batch_end;
         if !is_due || self.mean_bytes.max(bytes) >= SMALL_BATCH_BYTES {
             return Ok(());
         }

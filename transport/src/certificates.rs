@@ -6,9 +6,12 @@
 //! An endpoint has up to four files: its certificate, its key, the certificate authorities (CAs) that it trusts, and their certificate
 //! revocation lists (CRLs). The code calls a CA an *authority*, and a CRL a *list*.
 //!
-//! A reload first tries all files together. If that fails, it tries three parts one by one, each with the other contents that are in
-//! use: the CRLs, a CA file that only removes CAs, and the certificate with its key. For example, a new CRL is used although the key
-//! file is invalid.
+//! A reload first tries all files together. If that fails, it reloads three parts separately, so that an invalid key file, for example,
+//! does not block a new CRL:
+//!
+//! 1. The CRLs.
+//! 2. The CA file, provided that it adds no CA.
+//! 3. The certificate and its key.
 //!
 //! A handshake never reads a file. The task that owns a connection verifies its peer again after each renewal
 //! ([`Renewed::subscribe`]).
@@ -334,7 +337,7 @@ impl CertificateFiles {
 enum CrlSource {
     /// The lists were just read from their file. At least one must be from a trusted CA.
     File,
-    /// The lists are those in use, and only other files are reloaded. The lists are accepted even if the reload removes all their CAs.
+    /// The lists are those in use, because only other files are reloaded. They are accepted even if none is from a trusted CA any more.
     InUse,
 }
 

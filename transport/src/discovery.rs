@@ -40,7 +40,7 @@ use crate::link::Common;
 use crate::{inquiry, introduce};
 
 /// The prefix of a visit's request and response. An older release does not know the prefix, and passes the request to its
-/// application. The application treats it as unknown, because its own requests are protobuf messages, which never begin with a zero byte.
+/// application. The application cannot mistake it for one of its own requests: those are protobuf, and never begin with a zero byte.
 pub(crate) const TAG: &[u8] = b"\0addresses";
 /// The interval after the first round of visits. It doubles with each round.
 const FIRST_INTERVAL: Duration = Duration::from_millis(250);
@@ -88,9 +88,9 @@ pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>)
                 next_round_at = Instant::now() + interval;
                 interval = (2 * interval).min(MAX_INTERVAL);
             }
-            Some(ended) = visits.join_next() => {
+            Some(finished_visit) = visits.join_next() => {
                 // The responder counts as reached. Its addresses of unreached peers are visited in the same round.
-                if let Ok(Some(Visit { responder, others })) = ended {
+                if let Ok(Some(Visit { responder, others })) = finished_visit {
                     unreached.retain(|node| Some(*node) != responder);
                     addresses.extend(unreached.iter().filter_map(|node| others.get(node).cloned()));
                 }

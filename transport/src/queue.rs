@@ -4,6 +4,8 @@
 //! control  heartbeats, votes, acknowledgements, reads, membership   small, and sent first
 //! data     appends, snapshots for witnesses, forwarded proposals    fills the rest of a frame
 //! ```
+//! A *witness* is a voter without data, so its snapshot is only a message. Snapshot files use separate connections.
+//!
 //! The writer takes about one *frame* (a batch of messages) from the queue at a time. The control lane keeps its order, and
 //! overtakes the data lane, so a slow link delays a heartbeat by at most one frame. A single lane would allow this sequence:
 //!

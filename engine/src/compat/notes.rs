@@ -6,7 +6,13 @@
 //!
 //! A **note** is therefore an extra record at the front, with the id of the first member. A decoder that does not know about notes
 //! replaces it with that member's real record. The host name of a note's address starts with a prefix for the note's kind, and the
-//! note's text follows.
+//! note's text follows. For example, these records hold the members 1 and 2, and one note:
+//!
+//! ```text
+//! id 1   host "history <text>"   the note
+//! id 1   host "a.example"        the real record of member 1, which replaces the note
+//! id 2   host "b.example"
+//! ```
 //!
 //! Notes need no new format version, so a node can be downgraded. An earlier release drops them when it writes the membership again.
 
@@ -21,7 +27,7 @@ const HEAD_BYTES: usize = 9;
 /// The kind of a note.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Note {
-    /// The digests of the group's initial members.
+    /// Hashes of the group's initial members, which are called its founders.
     Founders,
     /// The role and address with which the local replica joins its group again, for example after its disk was wiped.
     Rejoin,
@@ -38,11 +44,11 @@ impl Note {
         let (head, mut records) = encoded.split_at_checked(HEAD_BYTES)?;
         let count = records.try_get_u16_le().ok().filter(|count| *count > 0)?;
         // The braces copy the slice, so that reading the first id does not advance `records`.
-        let (first, _) = take_member(&mut { records }).ok()?;
+        let (first_id, _) = take_member(&mut { records }).ok()?;
         content.address.host.insert_str(0, self.prefix());
         let mut out = BytesMut::from(head);
         out.put_u16_le(count.checked_add(1)?);
-        put_member(&mut out, first, &content);
+        put_member(&mut out, first_id, &content);
         out.put_slice(records);
         Some(out.freeze())
     }
@@ -52,9 +58,9 @@ impl Note {
         let mut records = encoded.get(HEAD_BYTES..)?;
         let count = records.try_get_u16_le().ok()?;
         let mut records = (0..count).map_while(|_| take_member(&mut records).ok());
-        let (first, mut content) = records.next()?;
-        // A record is a note only if another record with the same id follows it.
-        for (_, next) in records.take_while(|(id, _)| *id == first) {
+        let (first_id, mut content) = records.next()?;
+        // `content` is a note only if another record with the same id follows it. The last such record is the real member.
+        for (_, next) in records.take_while(|(id, _)| *id == first_id) {
             if content.address.host.starts_with(self.prefix()) {
                 content.address.host.drain(..self.prefix().len());
                 return Some(content);

@@ -12,7 +12,7 @@ use crate::state_machine::StateMachine;
 
 /// The time between two load measurements.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The load below which a shard keeps all its groups. A load is busy time in thousandths of the elapsed time.
+/// The load below which a shard keeps all its groups.
 const MIN_LOAD: u64 = 500;
 /// A group moves only if the loads of the busiest and the least busy shard differ by at least this much.
 const MIN_LOAD_GAP: u64 = 250;

@@ -133,11 +133,11 @@ impl Group {
         first_request: u64,
         outcomes: &[Result<Index, Refusal>],
     ) {
-        let continues_run = |one: &Result<Index, Refusal>, next: &Result<Index, Refusal>| match one
-        {
-            Ok(index) => *next == Ok(index.next()),
-            Err(_) => one == next,
-        };
+        let continues_run =
+            |previous: &Result<Index, Refusal>, next: &Result<Index, Refusal>| match previous {
+                Ok(index) => *next == Ok(index.next()),
+                Err(_) => previous == next,
+            };
         let mut next_request = Some(first_request); // `None` after an overflow
         for run in outcomes.chunk_by(continues_run) {
             let (Some(first), Ok(count)) = (next_request, u32::try_from(run.len())) else {
@@ -150,9 +150,11 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// A change with an `expected` index is refused unless that index equals `membership.index`. A peer that requests its own removal
-    /// may have lost its log, and then knows only a recent commit index ([`super::extensions::quarantine`]). A higher `expected` in
-    /// such a request is therefore lowered to `membership.index`, so that it passes the check.
+    /// A change can be conditional: its `expected` index must equal `membership.index`, the index of the last applied change.
+    ///
+    /// A peer that requests its own removal may have lost its log ([`super::extensions::quarantine`]). It does not know the index of
+    /// the last change then, and sends a recent commit index instead. Its request must pass if no change has followed that commit
+    /// index, so a higher `expected` is lowered to `membership.index`.
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -229,7 +231,7 @@ impl Group {
     }
 
     /// Appends a proposal to a leader's log, and schedules its replication. Returns its index, or the reason for its refusal.
-    /// A leader that cannot serve yet, or no longer can, also refuses with `NoLeader`, which tells the client to retry.
+    /// The refusal `NoLeader` tells the client to retry, so a leader also uses it while it cannot accept proposals.
     ///
     /// A leader accepts no commands while it leads a *quorum recovery*, in which an operator shrinks a group that has lost its quorum
     /// to the remaining members. `leader.survivors` is set during such a recovery.

@@ -36,7 +36,8 @@ pub(super) struct ElectionTimer {
 impl Group {
     /// Advances all timers by one tick.
     ///
-    /// An idle group is *quiesced*: it suspends its election and heartbeat timers for a number of ticks.
+    /// An idle group is *quiesced*: it suspends its election and heartbeat timers for a number of ticks. The *extensions* are this
+    /// project's additions to Raft, and have their own timers.
     pub(super) fn on_tick(&mut self) {
         for write in self.writes.pending.iter_mut() {
             write.age += 1;
@@ -152,8 +153,8 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The groups that the failed node has led should not all choose the same successor. `group id % possible_leaders` selects
-        // the preferred leader, so it tends to be equal for those groups. The order therefore uses `group id / possible_leaders`.
+        // The groups that the failed node has led should not all choose the same successor. With three voters, that node is the
+        // preferred leader of every third group, such as 3, 6 and 9. Dividing these ids by 3 gives 1, 2 and 3, so the successors alternate.
         let possible_leaders = candidates.len() + 1; // including the leader that is down
         let rotation = self.id.0 as usize / possible_leaders;
         let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);
@@ -172,7 +173,8 @@ impl Group {
     /// - Asking the group to record the id of this node's data directory (its incarnation).
     /// - Announcing the version of commands that this node supports.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
-        // `quiescence.leader` stays set after a quiescence, until the leader sends again or the election timer restarts.
+        // `quiescence.leader` is the leader that has quiesced this replica. It stays set after `remaining_ticks` has run out, until
+        // that leader sends again or the election timer restarts.
         let is_awake = self.quiescence.remaining_ticks == 0 && self.quiescence.leader.is_none();
         let has_recent_leader = self.leader.is_some() && self.election.leaderless_ticks < ticks;
         let would_time_out = self.election.elapsed.saturating_add(ticks) >= self.election.timeout;

@@ -5,8 +5,8 @@
 //!
 //! Leaderships move in two ways:
 //!
-//! - Each group has a [preferred leader](crate::raft::extensions::placement). If that node does not lead, it sends the leader a
-//!   **request** for the leadership. The first request waits for `lead_again_ticks`, and each further one waits twice as long.
+//! - A group's id selects one voter as its [preferred leader](crate::raft::extensions::placement). If that voter does not lead, it
+//!   sends the leader a **request** for the leadership. The delay before a request starts at `lead_again_ticks`, and then doubles.
 //! - A node above its limit sends other voters **offers** of some leaderships. A voter accepts an offer by sending a request.
 //!
 //! Setting `lead_again_ticks` to 0 disables both ways.
@@ -17,9 +17,9 @@
 //!
 //! - The former leader sends a **notice** that it is willing to lead again.
 //! - The connection to the former leader ends.
-//! - A membership change makes the former leader ineligible. Only a voter with data is **eligible** to lead.
+//! - After a membership change, the former leader is no longer **eligible** to lead. Only a voter that stores data is eligible.
 //!
-//! Offers, requests and notices are all the same message, `WantLeadership`:
+//! Offers, requests and notices are all the same message, `WantLeadership`. Its meaning depends on its sender:
 //!
 //! | Sender | Meaning |
 //! |---|---|
@@ -118,8 +118,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the replica accepts offers. It accepts none if balancing is disabled, in the first `lead_again_ticks` after the
-    /// node's start, or if its node is set to campaign later than others (`election_priority` above 0).
+    /// Whether the replica accepts offers. All of these conditions must hold:
+    /// - Balancing is enabled, and the node has run for at least `lead_again_ticks`.
+    /// - The node is among those that campaign first (`election_priority` is 0).
+    /// - The replica is healthy enough to lead.
     fn accepts_offers(&self, turn: &Turn<P, R>) -> bool {
         let delay_ticks = u64::from(turn.config.lead_again_ticks);
         let is_balancing_active = delay_ticks > 0 && turn.ticks >= delay_ticks;
@@ -189,7 +191,7 @@ impl<P, R> Shard<P, R> {
             return;
         }
         for _ in 0..MAX_REQUESTS_PER_TICK {
-            let scheduled = turn
+            let due_request = turn
                 .leadership_requests
                 .scheduled
                 .first()
@@ -198,7 +200,7 @@ impl<P, R> Shard<P, R> {
                 due_tick,
                 group,
                 attempts,
-            }) = scheduled
+            }) = due_request
             else {
                 return;
             };
@@ -212,8 +214,8 @@ impl<P, R> Shard<P, R> {
             let wants_leadership =
                 replica.raft.should_request_leadership() && replica.is_fit_to_lead(turn);
             if wants_leadership {
-                // A scheduled request always comes from the preferred leader. The limit blocks it only if the node is at its limit,
-                // and is also the preferred leader of more groups than that limit.
+                // A preferred leader may normally exceed its limit, because it can offer other groups in exchange. The limit applies
+                // only to a node that is the preferred leader of more groups than the limit allows.
                 let mut leader_balance = turn.leader_balance.lock();
                 let is_allowed = leader_balance.limit_allows_preferred_request();
                 if is_allowed {
@@ -227,8 +229,8 @@ impl<P, R> Shard<P, R> {
                 }
             }
             // The next request is scheduled in advance, and is cancelled if this one succeeds. Its delay doubles if the group has a
-            // leader, and otherwise stays the same. Resetting the delay in a leaderless group would allow this cycle:
-            // 1. This node reaches the leader, but no quorum.
+            // leader. In a leaderless group the delay is kept, because a reset would allow this cycle:
+            // 1. This node can reach the leader, but cannot reach a quorum.
             // 2. The leader transfers the leadership to this node, which loses the election.
             // 3. This node asks the next leader after the shortest delay again, and the cycle never ends.
             let doubles_delay = replica.raft.leader().is_some();
@@ -247,7 +249,7 @@ impl<P, R> Shard<P, R> {
             if replica.raft.has_transferred_leadership()
                 && !replica.raft.is_preferred(turn.config.node)
             {
-                // This call sends a notice: the leader does not take it as a request, because this node is not the preferred leader.
+                // This node is not the preferred leader, so its `WantLeadership` counts only as a notice that it is willing to lead.
                 replica.raft.request_leadership();
                 replica.mark_dirty(turn);
             }

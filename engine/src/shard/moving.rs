@@ -2,7 +2,7 @@
 //!
 //! A shard is an event loop that runs many groups. Its **apply stage** is the worker that applies their committed entries. That
 //! worker keeps each group's [`ApplyState`]: its last applied entry and its waiting proposals. The apply state moves
-//! with the group. A move has three steps, each of which is named after the [`ShardInput`] that it involves:
+//! with the group. A shard receives all its work as inputs, and each of the three steps of a move is named after its [`ShardInput`]:
 //!
 //! ```text
 //! 1. Move      The source shard stops applying the group's entries, and asks its apply stage for the apply state.
@@ -130,8 +130,10 @@ impl<P, R> Replica<P, R> {
             && !self.raft.is_quiesced()
     }
 
-    /// Ends a completed or cancelled move: gives the apply state to this shard's apply stage. The proposals that were appended during
-    /// the move follow it, because the apply stage responds to their clients.
+    /// Ends a completed or cancelled move: gives the apply state to this shard's apply stage. That stage also gets the proposals that
+    /// were appended during the move, because it responds to their clients.
+    ///
+    /// `turn` is the state that a shard shares with its replicas. Its field `out` collects the output of one iteration of the loop.
     fn attach(&mut self, turn: &mut Turn<P, R>, apply_state: ApplyState<P>) {
         turn.out
             .apply
@@ -143,6 +145,7 @@ impl<P, R> Replica<P, R> {
             turn.out.apply.push(task);
         }
         if self.raft.is_stopped() {
+            // The replica has left its group during the move, and was stopped. Its waiting proposals could not be failed until now.
             self.fail_requests_before_export(turn);
         }
         self.mark_dirty(turn);
@@ -180,7 +183,7 @@ impl<P, R> Replica<P, R> {
             rebase(&mut read.requested_at);
         }
         rebase(self.snapshots.paused_until_mut());
-        rebase(&mut self.pacing_resumes_at);
+        rebase(&mut self.pacing_resumes_at); // pacing delays a group's proposals in favour of other groups
         self.tick_state = TickState::after_move();
         self.is_dirty = false; // the flag meant that the source shard had yet to collect the replica's output
         self.load = RecentLoad::default();

@@ -36,11 +36,11 @@ impl Volume {
         }
     }
 
-    /// Caps a configured size so that it fits a small volume. The cap is `usual`, the default for a large volume, scaled down by
-    /// [`Self::scale`]. On a large volume, `setting` is returned unchanged.
-    pub fn limit(self, setting: u64, usual: u64) -> u64 {
+    /// Caps a configured size so that it fits a small volume. The cap is the setting's `default`, scaled down by [`Self::scale`].
+    /// On a large volume, `setting` is returned unchanged.
+    pub fn limit(self, setting: u64, default: u64) -> u64 {
         if self.is_small() {
-            setting.min(self.scale(usual))
+            setting.min(self.scale(default))
         } else {
             setting
         }
@@ -51,12 +51,12 @@ impl Volume {
     }
 
     /// Takes a number of bytes that suits a large volume, and scales it down in proportion to this volume's size.
-    pub fn scale(self, figure: u64) -> u64 {
+    pub fn scale(self, bytes: u64) -> u64 {
         if !self.is_small() {
-            return figure;
+            return bytes;
         }
-        let product = u128::from(figure) * u128::from(self.capacity_bytes);
-        u64::try_from(product.div_ceil(LARGE_VOLUME_BYTES.into())).unwrap_or(figure)
+        let product = u128::from(bytes) * u128::from(self.capacity_bytes);
+        u64::try_from(product.div_ceil(LARGE_VOLUME_BYTES.into())).unwrap_or(bytes)
     }
 }
 

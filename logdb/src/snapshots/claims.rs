@@ -1,15 +1,11 @@
 //! Reserves disk space for snapshot files.
 //!
-//! An [`Account`] tracks the free space of a volume, and a [`Claim`] is a reservation in it. A *loan* is a claim that the account
-//! can *recall* (revoke) when the disk runs low. The file must then be deleted.
+//! An [`Account`] tracks the free space of a volume, and a [`Claim`] is a reservation in it. The kind of claim depends on whether the
+//! state machine has a *store*, which is its own durable copy of its state:
 //!
-//! The *store* is the state machine's own durable copy of its state. Snapshot files get loans only if there is a store. Without
-//! one, a file may be the only durable copy of the state.
-//!
-//! The engine usually obtains the loan for this node's own snapshot in advance, so the account hands a loan over in two steps:
-//!
-//! 1. `grant_loan` creates the loan, and records it as the group's *pending* loan.
-//! 2. `take_granted_loan` returns the pending loan to the file's writer, and clears that record.
+//! - With a store, a snapshot file is expendable, and its claim is a *loan*. The account can revoke a loan when the disk runs low,
+//!   and the file must then be deleted.
+//! - Without a store, a snapshot file may be the only durable copy of the state, so its claim cannot be revoked.
 
 use std::sync::Arc;
 
@@ -29,8 +25,8 @@ pub(super) struct SpaceClaims {
 }
 
 impl SpaceClaims {
-    /// Creates a separate account for the volume of `disk`. Received files must leave the account's *reserve* free, which is
-    /// `reserve_bytes`, or less on a small volume.
+    /// Creates a separate account for the volume of `disk`. `reserve_bytes` is the *reserve*: the space that received files must leave
+    /// free. The account scales it down on a small volume.
     pub fn without_store(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
         Self {
             account: Account::new(reserve_bytes, move || disk.volume()),
@@ -53,6 +49,11 @@ impl SpaceClaims {
     }
 
     /// Claims space for a snapshot that this node writes.
+    ///
+    /// A loan for such a snapshot is obtained in two steps, because the engine usually runs the first one in advance:
+    ///
+    /// 1. `grant_loan` creates the loan, and records it as the group's *pending* loan.
+    /// 2. `take_granted_loan` returns the pending loan, and clears that record.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
             // The file's size is not known in advance, so no bytes are reserved and the claim cannot be refused.
@@ -63,8 +64,7 @@ impl SpaceClaims {
         }
         // An operator's snapshot or an import has no pending loan, so both steps happen here.
         self.account.measure(); // `grant_loan` relies on the last measurement
-        // `Transfer` covers a file for an operator as well as one for a peer. The other purposes are for the file that a group's
-        // only voter keeps for recovery.
+        // `Transfer` is the purpose of any file that a peer or an operator needs temporarily.
         let loan = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
         // The second step only has to clear the record, so that the group's next file cannot get the same loan. Its result is
         // another reference to `loan`, and is not needed.
@@ -79,14 +79,12 @@ impl SpaceClaims {
             // The file must leave the reserve free (see `without_store`), and `Entries` is the priority with exactly that limit.
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
-        // The priority applies to the store's growth, which is permanent. That growth normally has the same limit as clients' writes
-        // (`Puts`). A group that cannot commit without this node may also use the reserve, as work that frees space does (`Freeing`).
+        // The store grows permanently by `growth_bytes` when it installs the file. The priority limits only that growth.
         let priority = if self.account.is_needed_by(group) {
-            Priority::Freeing
+            Priority::Freeing // the group cannot commit without this node, so the growth may use most of the reserve
         } else {
-            Priority::Puts
+            Priority::Puts // the same limit as for clients' writes
         };
-        // The store grows by this much when it installs the file.
         let growth_bytes = bytes.saturating_sub(state_bytes(group));
         let claim = self.account.receive(group, bytes, growth_bytes, priority);
         claim.map(Arc::new)

@@ -18,8 +18,8 @@
 //!
 //! 1. The new replica sends `Join` to any member, which forwards it to the leader.
 //! 2. The replica also asks the leader for the commit index, which a quorum confirms. This index is the replica's **barrier**. The
-//!    replica votes for no candidate and accepts no snapshot that is behind the barrier. Its node may have been a member before,
-//!    and entries that it acknowledged then could otherwise be lost ([`super::barrier`]).
+//!    replica refuses any candidate or snapshot that is behind the barrier. This rule protects the entries that its node may have
+//!    acknowledged as an earlier member ([`super::barrier`]).
 //! 3. The leader adds the node as a learner, and sends it appends.
 //! 4. The replica accepts no entries yet. Once it has its barrier, it asks for a snapshot.
 //! 5. The replica installs the snapshot, and regards itself as a member from then on. Until then it is *joining*, and never campaigns.
@@ -86,7 +86,7 @@ impl Group {
                 self.send(request.node, Rpc::JoinRefused(reason));
             }
         } else if !is_forwarded && let Some(leader) = self.leader.filter(|&id| id != request.node) {
-            // The filter covers a wiped node that this follower still regards as its leader: the request must not go back to it.
+            // The joining node may be a wiped node that this follower still regards as its leader. The request must not go back to it.
             self.effects().learned.push((request.node, address));
             let request = Box::new(request);
             self.send(
@@ -175,7 +175,8 @@ impl Group {
             // The node seems to be wiped. The recorded incarnation is removed only on two conditions:
             // - The request is repeated. That gives the sender time to check that no other process with its node id runs at the
             //   recorded address.
-            // - The recorded incarnation does not respond. If it does, the request is a delayed one from an earlier disk.
+            // - The recorded incarnation is silent. A response would show that it is the current one, and that the request is a
+            //   delayed one from before an earlier wipe.
             let may_remove =
                 self.start_round_and_check_repeat(request) && !self.has_responded_recently(node);
             return Ok(may_remove.then_some(Change::Remove(node)));
@@ -270,7 +271,7 @@ impl Group {
         };
         let previous = leader.join_rounds.get(&request.node);
         let round = JoinRound {
-            // The copied flag is this request's: `on_join` has just written it into the previous round (`update_lacks_barrier`).
+            // `on_join` has just stored this request's flag in the previous round (`update_lacks_barrier`), so it is copied from there.
             lacks_barrier: previous.is_some_and(|previous| previous.lacks_barrier),
             incarnation: request.incarnation,
             catch_up_index: self.log.commit(),

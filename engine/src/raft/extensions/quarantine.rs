@@ -10,7 +10,7 @@
 //! 2. Leader 2 sends node 3 a snapshot up to entry 8, and fails before it sends entry 9.
 //! 3. Node 3 votes for node 1, which lacks entry 9 too. The entry is lost.
 //!
-//! The replica therefore leaves the group, and joins again:
+//! The replica therefore leaves the group, and joins again, in four steps:
 //!
 //! 1. It asks the leader for the current commit index, which a quorum confirms. This index is its [barrier](super::barrier).
 //! 2. It proposes its own removal.
@@ -18,8 +18,8 @@
 //!    `RemovalNotice`.
 //! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! Messages can be lost, so the replica sends its requests in periodic *rounds*. Each round repeats step 3. It repeats step 2 as well,
-//! but less often once the first notice has arrived (`ROUNDS_PER_PROPOSAL`).
+//! Messages can be lost, so the replica repeats steps 2 and 3 in periodic *rounds*. Once the first notice has arrived, most rounds
+//! skip step 2 (`ROUNDS_PER_PROPOSAL`).
 //!
 //! The procedure is safe because the other members commit the removal without this replica. Every later election thus needs the vote
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
@@ -47,9 +47,10 @@ const ROUNDS_PER_PROPOSAL: u32 = 4;
 pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     latest_leader: Option<(Term, NodeId)>,
-    /// The highest commit index in any barrier response. The barrier itself is the lowest one.
+    /// The highest commit index that a leader has confirmed. The replica requests the barrier repeatedly, so it gets several such
+    /// indexes. The lowest one is its barrier.
     ///
-    /// The proposal of the removal carries this index, and the leader refuses the proposal if the membership has changed at a later
+    /// The proposal of the removal carries the highest one. The leader refuses that proposal if the membership has changed at a later
     /// index.
     highest_barrier_index: Index,
     /// The number of rounds so far. The first round begins when the replica has its barrier.
@@ -88,9 +89,13 @@ impl Group {
 
     /// Whether a removal notice from a peer with this applied index may be outdated.
     ///
-    /// The node may have left the group and rejoined it earlier, and a quarantined replica may have forgotten that. A lagging peer
-    /// could then report the earlier removal. The barrier lies after any such rejoin, so a notice counts only if its sender has
-    /// applied the log up to the barrier. No notice counts while the barrier is unknown.
+    /// A notice counts only if the barrier is known, and the sender has applied the log up to it. Otherwise:
+    ///
+    /// 1. The node is removed at index 10, and rejoins at index 20. The quarantined replica has forgotten both changes.
+    /// 2. A lagging peer has applied only index 15, and reports the removal at index 10.
+    /// 3. The replica takes that old removal for the one that it has proposed.
+    ///
+    /// The barrier is a current commit index, so it is at least 20 in this example.
     pub(in crate::raft) fn notice_may_predate_rejoin(&self, applied: Index) -> bool {
         self.is_quarantined() && self.barrier().is_none_or(|(_, barrier)| applied < barrier)
     }

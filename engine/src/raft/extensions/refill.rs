@@ -10,7 +10,7 @@
 //! | An unapplied entry is unreadable. | The replica reports `StateMissing`, and the leader sends a snapshot. |
 //! | A newer release wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
 //!
-//! The replica still knows its term, its vote and the terms of all its entries (for the loss of those, see [`super::quarantine`]).
+//! In all four cases, the replica still knows its term, its vote and the terms of its entries ([`super::quarantine`] covers their loss).
 //! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
 //! campaign, because it could not apply the entries that it would commit.
 //!
@@ -64,11 +64,10 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Discards the entries that this replica has received while it was a witness. `added_at` is the index of the change that has
-    /// added it again, as a member with data.
+    /// Compacts the log of a former witness up to `added_at`, the change that has added it again as a member with data.
     ///
-    /// Those entries have no payloads, so no state can be built from them. After a restart, the log then starts beyond the applied
-    /// index, which shows that the state is lost.
+    /// A witness receives entries without payloads, so no state can be built from them. The compaction also makes the missing state
+    /// detectable after a restart, because the log then starts beyond the state machine's applied index.
     pub(crate) fn discard_witness_entries(&mut self, added_at: Index) {
         // Only applied entries can be compacted. A witness does nothing with the queued entries, so they can count as applied at once.
         let last_queued_as_witness = added_at.min(self.log.applying());
@@ -121,8 +120,10 @@ impl Group {
         self.log.is_halted() || self.log.needs_or_restores_snapshot()
     }
 
-    /// Whether the entries up to `last` include an uncommitted configuration change that would leave no voter with the state. That
-    /// is so if this replica lacks the state, and the change makes it the only voter that is not a witness.
+    /// Whether an uncommitted configuration change up to the index `last` would leave no voter with the state. Both of these
+    /// conditions hold then:
+    /// - This replica lacks the state, or an unapplied change makes it a witness.
+    /// - After the change, every other voter is a witness, or no other voter remains.
     ///
     /// The replica acknowledges no such change. Otherwise:
     ///
@@ -130,6 +131,7 @@ impl Group {
     /// 2. The last voter with the state is removed.
     /// 3. No leader can send the replica a snapshot.
     pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
+        // `logged_configurations` yields the index of each unapplied change, and the configuration after that change.
         let mut unapplied = self.logged_configurations();
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
         let lacks_state_now = self.is_witness_or_needs_snapshot();
@@ -139,7 +141,7 @@ impl Group {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
-        // No change can remove another voter with the state if the present configuration has none.
+        // There is no risk if this replica keeps its state, or if no other voter with data is left to remove.
         if !lacks_state_now_or_soon || no_other_voter_has_data(&self.configuration) {
             return false;
         }
@@ -169,7 +171,7 @@ impl Group {
 
     /// Whether this replica may campaign without a usable state. Both of these conditions must hold:
     /// - No other member has won an election in time.
-    /// - Any unreadable entries were queued for the state machine before they became unreadable.
+    /// - The replica needs no unreadable entry, because it had queued each for the state machine before it became unreadable.
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
@@ -217,7 +219,7 @@ impl Group {
         let best_transferee = self.best_transferee(rotation, |peer| {
             peer.is_heard_since(one_timeout_ago) && peer.state_missing.is_none()
         });
-        // A leader with an unreadable entry must transfer or step down, unless it has read and queued that entry earlier.
+        // A leader that still has to apply an unreadable entry must transfer or step down.
         let must_stop_leading = self.log.applying() < self.log.unreadable();
         // A transfer counts as ignored if `TimeoutNow` was sent, the peer has the whole log, and this replica still leads. A peer
         // ignores it after halting, or after applying a change that takes its vote away. Only an election helps then.

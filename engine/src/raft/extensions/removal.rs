@@ -2,9 +2,11 @@
 //!
 //! A removed replica may never get the entry that removes it, because the leader stops replicating to it. A replica therefore sends
 //! [`Rpc::MembershipRequest`] to its peers when it has no leader, or is not in its own configuration. A peer that has applied a
-//! configuration without the replica responds with [`Rpc::RemovalNotice`]. A notice holds a **report**: the sender's membership, its
-//! applied index, and a summary of its log. Commit notices and history responses hold a report too, and count as a removal
-//! notice if its membership lacks the replica. (Commit notices are described below, and history responses in `history.rs`.)
+//! configuration without the replica responds with [`Rpc::RemovalNotice`].
+//!
+//! A notice holds a **report**: the sender's membership, its applied index, and a summary of its log. A **membership** is a configuration
+//! with the members' addresses and the index of its last change. Any report whose membership lacks the replica counts as a removal
+//! notice, also the report in a `CommitNotice` (see below) or in a `HistoryResponse` (`history.rs`).
 //!
 //! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
 //!
@@ -23,15 +25,17 @@
 //!
 //! # Voters that lack the commit index
 //!
-//! A leader may commit a change, and fail before the remaining voters learn the commit index. The only replica that knows it may be
-//! one that the change has removed or demoted. The voters have not applied the change, so they still need that replica's vote. The
-//! replica refuses a candidate with a shorter log, however.
+//! A group could stay without a leader after a change:
 //!
-//! Such a replica therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
+//! 1. The leader commits a change that removes or demotes node 3. It fails when only node 3 has learned the commit index.
+//! 2. The remaining voters have not applied the change, so they still need the vote of node 3.
+//! 3. Node 3 refuses its vote, because their logs are shorter than its own.
+//!
+//! Node 3 therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
 //! entry. A voter whose log has that entry commits it too (Raft §5.3), and applies the change.
 //!
-//! A remaining voter may also know the commit index and be unable to win, because it has a shorter log or is a witness (a voter
-//! without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
+//! The only replica that knows the commit index may also be a voter that cannot win, because it has a shorter log or is a witness (a
+//! voter without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
 //!
 //! # Other reasons for a removal
 //!
@@ -108,9 +112,9 @@ impl RemovalNotices {
         self.has_quorum_of(|_| true)
     }
 
-    /// Like [`Self::has_quorum`], but only the senders for whose log `counts` returns true count towards the quorum.
-    fn has_quorum_of(&self, counts: impl Fn(PeerLog) -> bool) -> bool {
-        let has_reported = |id| self.senders.get(&id).copied().map(&counts);
+    /// Like [`Self::has_quorum`], but counts only the senders whose log satisfies `is_counted`.
+    fn has_quorum_of(&self, is_counted: impl Fn(PeerLog) -> bool) -> bool {
+        let has_reported = |id| self.senders.get(&id).copied().map(&is_counted);
         joint_vote(self.newest.configuration().halves(), has_reported) == VoteResult::Won
     }
 }
@@ -161,8 +165,8 @@ impl Group {
     /// this replica is a voter without a leader, and no response otherwise.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // The message may also be a `WakeUp`, which has the same wire form, and which a failing peer sends as its last message.
-            // The sender must therefore respond to another heartbeat before an idle group may stop its heartbeats (`quiescence.rs`).
+            // An idle group stops its heartbeats only after its peers have responded to one (`quiescence.rs`). The sender's earlier
+            // response no longer counts: this request has the same wire form as `WakeUp`, the last message of a failing peer.
             leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {
@@ -254,8 +258,8 @@ impl Group {
 
     /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
     fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
-        // A member needs a strictly newer membership, because the one that it has applied includes it. A non-member, or a replica
-        // whose incarnation is not the recorded one, also accepts a membership with the same index as its own.
+        // A member is listed in its own membership, so only a strictly newer one can show its removal. An equal index suffices for a
+        // non-member, and for a replica whose incarnation is not the recorded one.
         let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
             membership.index < self.membership.index
         } else {
@@ -269,15 +273,15 @@ impl Group {
         // A membership that lists this node with another incarnation means another replica, and so lacks this one too.
         let lacks_this_replica =
             is_valid && (reports_other_incarnation || !configuration.contains(self.node));
-        // A joining replica normally ignores a report in the two cases below, because its addition may still come. It accepts the
-        // report, however, if that is its first evidence that the group has recorded an earlier incarnation of its node.
+        // A joining replica ignores the report in the two cases below, because its addition may still come. Both cases have one
+        // exception: the report is the first evidence that the group has recorded an earlier incarnation of this node.
         let reveals_old_incarnation =
             reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
         // Case 1: A replica that waits to be added expects to be missing from the membership.
         let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
-        // Case 2: A sender that has applied less than a leader has reported may not know of this replica's addition yet.
-        // `leader_reported_index` is `None` before the first message of a leader. No sender is behind then.
+        // Case 2: The sender lags, and may not know of this replica's addition yet. `leader_reported_index` is the highest index that
+        // a leader has reported to this replica. It is `None` at first, and the comparison is then false.
         let sender_is_behind = self.is_joining()
             && !reveals_old_incarnation
             && Some(applied) < self.lifecycle.leader_reported_index();
@@ -309,8 +313,11 @@ impl Group {
     /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup
     /// file before it deletes the replica.
     ///
-    /// An ordinary removal loses no data. A quorum recovery may always lose some. A quarantined or wiped replica leaves on its own
-    /// initiative, and its data counts as safe only if a quorum has proved that it has the replica's committed entries.
+    /// The result depends on the reason for the removal:
+    /// - An ordinary removal loses no data.
+    /// - A quorum recovery may always lose some.
+    /// - A quarantined or wiped replica leaves on its own initiative. Its data is safe only if the reports of a quorum show that their
+    ///   senders have its committed entries.
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(notices) = self.lifecycle.removal_notices() else {
             return false;
@@ -318,8 +325,8 @@ impl Group {
         let is_log_empty = self.log.last() == Index::ZERO;
         let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
         if is_log_empty || has_lost_term {
-            // Only a quarantined replica may still have data, in its state machine. That data is at risk if a quorum recovery lies
-            // between the replica's term and that of the notices.
+            // Of such replicas, only a quarantined one may still have data, in its state machine. That data is at risk if a quorum
+            // recovery lies between the replica's term and that of the notices.
             let has_term_to_compare = self.term() > Term::ZERO;
             return self.is_quarantined()
                 && has_term_to_compare
