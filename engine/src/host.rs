@@ -174,8 +174,8 @@ struct Inner<M: StateMachine> {
     metrics: Metrics,
     /// The Tokio runtime in which the host was started, if it is multi-threaded. Batches of responses are sent from its tasks.
     runtime: Option<Handle>,
-    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. This is a mutex so that [`Host::lead_again`]
-    /// can hold it while it requests leaderships back. That method could otherwise undo a concurrent drain.
+    /// Whether [`Host::drain`] has given up this node's leaderships for maintenance. [`Host::lead_again`] holds the lock while it
+    /// requests leaderships back, so that it cannot undo a concurrent drain.
     is_drained: Mutex<bool>,
     /// The number of shards that are stalled in writing the log or in applying entries.
     stalled_shards: AtomicU32,
@@ -221,7 +221,7 @@ impl<M: StateMachine> Host<M> {
             leading: Leading::default(),
             membership_calls: Mutex::default(),
             proposal_budget: Budget::new(config.queue_bytes),
-            // The account tracks the disk's free space. If the snapshot store has none, the space counts as unlimited.
+            // The account tracks the disk's free space. Without an account, the space counts as unlimited.
             peer_budget: Arc::new(
                 parts
                     .snapshots
@@ -347,8 +347,7 @@ impl<M: StateMachine> Host<M> {
     /// Asks a group to make its state durable, and then to compact its log down to at most `kept` applied entries. The request is
     /// ignored if the group is moving to another shard.
     ///
-    /// The entries that a live peer still needs stay in addition, up to the node's limit for such entries. `Host::compact` does not
-    /// spare them.
+    /// Unlike `Host::compact`, this also keeps the entries that a live peer still needs, up to the node's limit for such entries.
     pub fn shorten_log(&self, group: GroupId, kept: u64) {
         self.add_tick_task(group, TickTask::ShortenLog(group, kept));
     }
@@ -545,9 +544,9 @@ impl<M: StateMachine> Inner<M> {
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
-        // A node that has lost its data sends a join request to replace the member that has its id. That member might still be
-        // running in another process, a "twin" of this node. Such a request is therefore dropped until the transport has probed
-        // the member's address and found no twin. All other messages have no address to check, and pass.
+        // This filter affects only the join requests of a node that has lost its data. Such a request replaces the member that has this
+        // node's id, and that member might still run in another process, a "twin". The request is therefore dropped until the transport
+        // has probed the member's address and found no twin.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
             // A twin that has become silent may only be restarting. It counts as gone only while a `Host::join` call waits.

@@ -136,7 +136,7 @@ impl<T> Mailbox<T> {
         if state.closed {
             return Err(items);
         }
-        // If items are queued already, `is_quiet` keeps its value: the owner takes the new items together with those.
+        // Only a push into an empty mailbox sets `is_quiet`. Otherwise the new items share the wake-up of the queued ones.
         state.is_quiet |= state.items.is_empty();
         state.items.append(&mut items);
         Ok(())

@@ -167,8 +167,8 @@ pub trait Log: Send + Sync + 'static {
         false
     }
 
-    /// Whether this group's entries may use the reserved space of a full disk. They may if the group has no quorum without this replica,
-    /// because it could otherwise not commit the entries that free space.
+    /// Whether this group's entries may use the reserved space of a full disk. They may if every quorum of the group needs this replica.
+    /// Without the reserve, such a group could not even commit the entries that free space.
     #[doc(hidden)]
     fn has_reserve_for(&self, _group: GroupId) -> bool {
         false
@@ -293,11 +293,11 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether this node may *displace* (replace) the group member that has its id, as it must after a loss of its data. `address` is that
-    /// member's address. The result is true only if no other process with this node's id still runs there.
+    /// Whether this node, which has lost its data, may *displace* (replace) its former self in a group's membership. `address` is the
+    /// address that the membership lists for this node's id. The result is true only if no other process with that id still runs there.
     ///
-    /// `is_join_requested` says that an operator has told the node to join. An address that does not respond then counts as vacant, even
-    /// if such a process was seen earlier.
+    /// If such a process was seen earlier and the address is silent now, the process may only be restarting. The result is then true
+    /// only if an operator has told this node to join (`is_join_requested`).
     ///
     /// The call never blocks. False can also mean that the check is not finished, so the caller asks again later.
     #[doc(hidden)]

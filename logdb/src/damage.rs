@@ -15,8 +15,11 @@
 //!              ▲ the sequence numbers show that only batch 11 is lost
 //! ```
 //! A header has its own checksum, seeded with the segment's id and the random id of the log's directory. A valid header therefore
-//! always marks the start of a batch. Its field `synced_through` is the newest batch that was durable when it was written. All
-//! batches up to the highest such value must be intact. Later batches may be torn (partly written).
+//! always marks the start of a batch.
+//!
+//! A crash may leave the last batches *torn* (partly written), which is not corruption. The header field `synced_through` tells the two
+//! cases apart: it names the newest batch that was durable when the header was written. For example, if its highest value in any header
+//! is 12, an unreadable batch 11 is corrupt, but an unreadable batch 13 is just the end of the log.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +34,9 @@ use crate::segment_reader::{Region, SegmentReader};
 
 /// A corrupt region that no earlier repair covers.
 pub(crate) struct DamagedRegion {
+    /// The region's location, and the data that is lost in it.
     pub(crate) hole: Hole,
+    /// The reason why the bytes are not a valid batch.
     pub(crate) damage: Damage,
 }
 
@@ -64,7 +69,7 @@ pub(crate) struct Walk<'a> {
     /// All batches up to this sequence number are known to have been durable.
     durable_through: u64,
     /// The sequence number of the last batch that the walk has passed, whether intact or lost. `None` before the first batch.
-    last_passed: Option<u64>,
+    last_sequence: Option<u64>,
     findings: Findings,
 }
 
@@ -96,8 +101,8 @@ impl<'a> Walk<'a> {
             reader.check_read()?;
         }
         // Each header names the oldest segment that the log needed when the batch was written.
-        let oldest = headers.iter().map(|found| found.header.oldest);
-        let oldest = oldest
+        let oldest_by_header = headers.iter().map(|found| found.header.oldest);
+        let oldest = oldest_by_header
             .max()
             .unwrap_or_default()
             .max(earlier_repairs.oldest());
@@ -109,8 +114,9 @@ impl<'a> Walk<'a> {
                 return Err(Error::MissingSegment { segment });
             }
         }
-        let durable_through = headers.iter().map(|found| found.header.synced_through);
-        let durable_through = durable_through
+        // An earlier repair has also recorded a batch up to which the log was durable (`through`).
+        let synced_sequences = headers.iter().map(|found| found.header.synced_through);
+        let durable_through = synced_sequences
             .max()
             .unwrap_or(0)
             .max(earlier_repairs.through());
@@ -121,7 +127,7 @@ impl<'a> Walk<'a> {
             segment_ids,
             headers,
             durable_through,
-            last_passed: None,
+            last_sequence: None,
             findings: Findings {
                 oldest,
                 ..Findings::default()
@@ -136,14 +142,14 @@ impl<'a> Walk<'a> {
             let mut offset = 0;
             while offset < reader.len() {
                 let next_offset = self.step(&reader, offset);
-                reader.check_read()?;
+                reader.check_read()?; // an I/O error takes precedence, because it makes intact bytes look corrupt
                 let Some(next_offset) = next_offset? else {
                     break;
                 };
                 offset = next_offset;
             }
         }
-        self.findings.end = self.last_passed.unwrap_or_default();
+        self.findings.end = self.last_sequence.unwrap_or_default();
         Ok(self.findings)
     }
 
@@ -151,7 +157,7 @@ impl<'a> Walk<'a> {
     fn step(&mut self, reader: &SegmentReader, offset: u64) -> Result<Option<u64>, Error> {
         let segment = reader.generation.segment;
         let region = reader.find_at(offset, self.earlier_repairs);
-        let is_expected = |sequence| self.last_passed.is_none_or(|last| sequence == last + 1);
+        let is_expected = |sequence| self.last_sequence.is_none_or(|last| sequence == last + 1);
         let damage = match region {
             Ok(Region::Batch(batch)) if is_expected(batch.header.sequence) => {
                 let sequence = batch.header.sequence;
@@ -168,27 +174,27 @@ impl<'a> Walk<'a> {
                         | Item::Moved(_) => {}
                     }
                 }
-                self.last_passed = Some(sequence);
+                self.last_sequence = Some(sequence);
                 return Ok(Some(offset + batch.header.padded_bytes()));
             }
             // A hole of an earlier repair. It held the batches `first..next`, and ends at offset `end`.
             Ok(Region::Hole { first, next, end }) if is_expected(first) => {
-                self.last_passed = Some(next - 1);
+                self.last_sequence = Some(next - 1);
                 return Ok(Some(end));
             }
             Ok(_) => Damage::new("batches before this one are missing"),
             Err(damage) => damage,
         };
-        // The expected batch is not here. The walk resumes at the first valid header from here on that is not older than that batch.
+        // The expected batch is missing or corrupt. Find the next valid header, and skip headers of batches that the walk has passed.
         let here = (segment, offset);
-        let expected_sequence = self.last_passed.map(|last| last + 1);
+        let expected_sequence = self.last_sequence.map(|last| last + 1);
         let next_header = self.headers.iter().find(|found| {
             (found.segment, found.offset) >= here
                 && Some(found.header.sequence) >= expected_sequence
         });
         let next_header = next_header.copied();
-        // The first lost batch is the expected one. If the walk has passed no batch yet, it is derived from the next valid header:
-        // that header's own batch if the header is here, and otherwise the batch before it.
+        // The first lost batch is the expected one. At the start of the log, no batch is expected, so the next valid header decides.
+        // If that header is of batch 8, the first lost batch is 8 if the header is at `offset`, and 7 if corrupt bytes precede it.
         let first_lost = expected_sequence.or_else(|| {
             let found = next_header?;
             let is_here = (found.segment, found.offset) == here;
@@ -201,7 +207,7 @@ impl<'a> Walk<'a> {
         else {
             return Ok(None);
         };
-        self.last_passed = match (&loss, next_header) {
+        self.last_sequence = match (&loss, next_header) {
             (Loss::Bytes { next_sequence, .. }, _) => Some(next_sequence - 1),
             // Only blocks are lost, so `next_header` is the header of the batch at `offset`.
             (Loss::Blocks { .. }, Some(found)) => {
@@ -211,7 +217,7 @@ impl<'a> Walk<'a> {
                     .insert((segment.0, offset), sequence);
                 Some(sequence)
             }
-            (Loss::Blocks { .. }, None) => self.last_passed,
+            (Loss::Blocks { .. }, None) => self.last_sequence,
         };
         let hole = Hole {
             segment: segment.0,
@@ -223,7 +229,16 @@ impl<'a> Walk<'a> {
     }
 
     /// Returns the loss that starts at `offset`, and the offset at which it ends. Returns `None` if nothing is lost
-    /// here and the log continues in the next segment. `next_header` is the first valid header at or after `offset`.
+    /// here and the log continues in the next segment. `damage` says why the expected batch could not be read at `offset`.
+    ///
+    /// The loss depends on the position of `next_header`, the next valid header:
+    ///
+    /// | Position | Loss |
+    /// |---|---|
+    /// | There is none | The rest of this segment |
+    /// | Later in this segment | The bytes up to that header |
+    /// | At `offset` | That header's batch, or only its corrupt blocks |
+    /// | In a later segment | The rest of this segment, or nothing if the segment just ends at `offset` |
     fn determine_loss(
         &self,
         reader: &SegmentReader,
@@ -239,9 +254,9 @@ impl<'a> Walk<'a> {
             header,
         }) = next_header
         else {
-            // No valid header follows, yet `step` has found that a durable batch is missing. Only an earlier repair can have recorded
-            // that batch as durable. The rest of the segment is lost, with all batches up to `durable_through`.
-            let first_sequence = self.last_passed.map_or(1, |last| last + 1);
+            // All remaining batches up to `durable_through` are lost. No later header vouches for them, so it is an earlier repair that
+            // has recorded them as durable.
+            let first_sequence = self.last_sequence.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
                 first_sequence,
@@ -250,7 +265,7 @@ impl<'a> Walk<'a> {
             return Ok(Some((loss, length)));
         };
         // The batch that should start at `offset`.
-        let first_sequence = self.last_passed.map_or(header.sequence, |last| last + 1);
+        let first_sequence = self.last_sequence.map_or(header.sequence, |last| last + 1);
         let is_in_sequence = header.sequence == first_sequence;
         // The result if all bytes up to offset `end` are lost, and with them the batches `first_sequence..next_sequence`.
         let lost_bytes = |end, next_sequence| {
@@ -291,13 +306,14 @@ impl<'a> Walk<'a> {
         }
         // The next valid header is in a later segment.
         let header_starts_next_segment = header_segment == segment.next() && header_offset == 0;
-        if offset > 0 && (!header_starts_next_segment || is_in_sequence) {
-            // The segment ends here. Either no batch is missing, or the next segment does not start with a valid header. The missing
-            // batches are then attributed to the start of that segment.
+        // If the next segment starts with a valid header that skips sequence numbers, the skipped batches can only have been here.
+        let were_missing_batches_here = header_starts_next_segment && !is_in_sequence;
+        if offset > 0 && !were_missing_batches_here {
+            // The segment ends normally. Any missing batches are attributed to a later segment, whose start is corrupt.
             return Ok(None);
         }
-        // The rest of this segment is lost. If the next segment starts with a valid header, all missing batches were here. Otherwise
-        // this hole gets an empty range of batches, and a later hole accounts for them.
+        // The rest of this segment is lost, which is all of it if `offset` is 0. If the next segment also has a corrupt start, this hole
+        // gets an empty range of batches, and a later hole accounts for the missing ones.
         let next_sequence = if header_starts_next_segment {
             header.sequence
         } else {

@@ -22,13 +22,14 @@
 //! sets the highest bit of the kind. Both ends then prove that they know the secret, directly after the hellos
 //! ([`crate::secret`]).
 //!
-//! The complete handshake has these steps. An older minor version omits some of them (see the list below).
+//! The complete handshake has these steps. The dialler's side starts in the `connect_*` functions, and the acceptor's side in `accept`.
+//! An older minor version omits some steps (see the list below).
 //!
 //! 1. The hellos.
 //! 2. The proofs of the cluster secret, if there is one.
 //! 3. Each end's process id and directory id, which the next section explains.
-//! 4. The dialler's own address, for messages and introductions.
-//! 5. Each end's address for clients, for messages only.
+//! 4. The dialler's own address, if the kind is Messages or Introduction.
+//! 5. The address at which each end serves clients, if the kind is Messages.
 //!
 //! # Who may connect
 //!
@@ -36,9 +37,9 @@
 //!
 //! - Two processes must not run under one node id, for example on copies of one disk, because both would vote as that node. The
 //!   other process with this node's id is called its *twin*. The ends exchange random process ids to detect one.
-//! - A cluster may register its nodes in a metadata group, which is called the *directory* and is unrelated to the file system. A
-//!   registered node is *enrolled*, and has a [`Roster`](multiraft_engine::enrolment::Roster) with the incarnation of each registered
-//!   node. Except for inquiries, an enrolled node accepts only the peers that its roster admits.
+//! - A cluster may register its nodes in a Raft group for metadata. That group is the *directory* (as in "phone directory"), and a node
+//!   that is registered there is *enrolled*. An enrolled node has a [`Roster`](multiraft_engine::enrolment::Roster), which lists the
+//!   enrolled nodes and their incarnations. It accepts only the peers that its roster admits, except for inquiries.
 //!
 //! # Minor versions
 //!
@@ -314,6 +315,7 @@ async fn dial_address(
             run_as_dialler(common, expected, stream, kind).await
         })
     };
+    // `dialler` chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
     common
         .admission
         .dialler
@@ -335,7 +337,7 @@ async fn run_as_dialler(
         ..
     } = common;
     if let Some(peer) = expected {
-        stream.check_identity(config.cluster_id, peer)?;
+        stream.check_identity(config.cluster_id, peer)?; // checks the TLS certificate
     }
     let ours = own_hello(common, expected.map_or(ANY_NODE, NodeId::get), kind);
     stream.writer.send(&encode(ours)).await?;
@@ -343,15 +345,14 @@ async fn run_as_dialler(
     check_hello(config, theirs)?;
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
-        // The acceptor has this node's id. With the same incarnation, this node has dialled itself. With another one, the dial has
-        // reached a twin.
+        // The acceptor has this node's id. It is this node itself if the incarnation is also the same, and a twin otherwise.
         (None, Some(peer)) if peer == config.node => {
             if theirs.incarnation != config.incarnation {
                 common.admission.twin.on_twin_reached();
             }
             return Err(Error::Duplicate(peer));
         }
-        // The version that added the directory also added `ANY_NODE`. An older acceptor refuses this node's hello.
+        // An acceptor before minor version 7 does not know `ANY_NODE`, so it refuses this node's hello.
         (None, Some(_)) if theirs.minor < DIRECTORY_SINCE_MINOR => {
             return Err(Error::Refused("its version knows no directory"));
         }
@@ -617,7 +618,7 @@ fn check_hello(config: &Config, theirs: Hello) -> Result<(), Error> {
             ours: config.cluster_id,
         });
     }
-    // The engine takes incarnation 0 to mean that the transport reports none, and would skip its check for a wiped disk.
+    // The Raft engine reads incarnation 0 as "unknown". It would then skip the check that detects a peer's wiped disk.
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }

@@ -1,8 +1,10 @@
 //! Detects a *twin*: another process that runs under this node's id.
 //!
-//! A node that has lost its disk may ask a group to replace the member that has its id. The replacement is safe only if that member's
-//! process no longer runs. A peer accepts only the first process that connects with an id, and refuses a second one with
-//! `Error::Duplicate`. That rule alone does not protect a live member:
+//! A node that has lost its disk restarts with its old id. Its groups still list the old replica as a member, so the node asks them to
+//! *replace* that member with itself. The replacement is safe only if the member's process no longer runs. `is_ruled_out` checks that.
+//!
+//! A peer accepts only the first process that connects with an id, and refuses a second one with `Error::Duplicate`. That rule alone does
+//! not protect a live member:
 //!
 //! 1. A second process starts with the member's id and an empty disk.
 //! 2. The leader restarts, and the second process connects first.
@@ -10,14 +12,16 @@
 //!
 //! A process therefore dials a member's recorded address before it asks to replace that member. The dial has three outcomes:
 //!
-//! - It reaches the process itself. The replacement may proceed.
+//! - It reaches the dialling process itself. No other process listens there, so the replacement may proceed.
 //! - It reaches a twin, which is the real member. This process then *yields*: it closes and refuses all connections for a while. It
 //!   would otherwise connect first after the member's next restart, and lock the member out.
 //! - It reaches neither. The member may only be restarting, so the replacement proceeds only if this process has never detected a
 //!   twin, or if the operator has explicitly requested the join.
 //!
-//! A process *detects* a twin in two ways: its own dial reaches the twin, or a peer refuses it with `Error::Duplicate`. A detection and
-//! a dial's result each count as *recent* for a few seconds, their *validity period*. A recent detection blocks every replacement.
+//! A process *detects* a twin if its own dial reaches the twin, or if a peer refuses the process with `Error::Duplicate`.
+//!
+//! Evidence expires after the *validity period*, 4 s by default. Within that period, a detection blocks every replacement, and a dial's
+//! result is reused instead of dialling again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,11 +39,11 @@ use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
 
-/// The validity period, as a multiple of the maximum delay between two connection attempts. Repeated refusals therefore keep a
-/// detection recent.
-const VALIDITY_BACKOFFS: u32 = 2;
-/// How long a process yields, in validity periods. A dial's result expires after one period, and the next request for a replacement
-/// then dials again. If the twin still runs, that dial extends the yielding before it ends.
+/// The validity period, as a multiple of the maximum delay between two connection attempts. While a peer keeps refusing this process,
+/// each refusal thus renews the detection before it expires.
+const VALIDITY_IN_MAX_BACKOFFS: u32 = 2;
+/// How long a process yields, in validity periods. It exceeds one period, after which `is_ruled_out` dials again. If the twin still
+/// runs, the new dial therefore extends the yielding without a gap.
 const YIELD_PERIODS: u32 = 3;
 
 /// This process's evidence of a twin.
@@ -70,8 +74,8 @@ enum Dial {
     Running,
     Ended {
         reached: Reached,
-        /// When [`is_ruled_out`] first used the result, which starts its validity period. Two calls of that function can be an
-        /// election timeout apart. A period that started at the end of the dial could expire before any call has seen the result.
+        /// When [`is_ruled_out`] first used the result. The validity period starts then, and not at the end of the dial. The result
+        /// could otherwise expire unseen, because two calls of that function can be an election timeout apart.
         first_used: Option<Instant>,
     },
 }
@@ -123,7 +127,7 @@ impl TwinEvidence {
 }
 
 fn validity_period(common: &Common) -> Duration {
-    VALIDITY_BACKOFFS * common.config.backoff_max
+    VALIDITY_IN_MAX_BACKOFFS * common.config.backoff_max
 }
 
 /// Whether an event happened less than one validity period ago. `None` means that it never happened.
@@ -136,8 +140,10 @@ pub(crate) fn was_detected_recently(common: &Common) -> bool {
     is_recent(common, *common.admission.twin.detected_at.lock())
 }
 
-/// Whether a recent dial to `address`, the member's recorded address, has ruled out a twin. If there is no recent result, starts a
-/// dial and returns false, and the caller asks again later. `is_join_requested` says that the operator has requested the join.
+/// Whether a twin is ruled out, so that this process may replace the member whose recorded address is `address`.
+///
+/// If no dial to that address has a valid result, the call starts a dial and returns false. The caller asks again later.
+/// `is_join_requested` says that the operator has requested the join.
 pub(crate) fn is_ruled_out(
     common: &Arc<Common>,
     links: &Links,
@@ -156,7 +162,7 @@ pub(crate) fn is_ruled_out(
             let dial_permits = match reached {
                 Reached::Itself => true,
                 Reached::ItsTwin => false,
-                // A twin that was detected at any time may be the member, which is only restarting. The operator can overrule that.
+                // Even an expired detection blocks, because that twin may only be restarting. The operator can overrule that.
                 Reached::Neither => is_join_requested || evidence.detected_at.lock().is_none(),
             };
             return dial_permits && !was_detected_recently(common);

@@ -124,7 +124,8 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Pending<M::Output, ProposeError>, ProposeError> {
         let inner = &self.inner;
         let log = &*inner.parts.log;
-        // The log may be overloaded, or its disk full. `log_space_for` makes an exception for groups that may use the disk's reserve.
+        // The log may be overloaded, or its disk full. A full disk still has some reserved space, and `log_space_for` reports `Free` for
+        // the few groups that may use it, such as those with the cluster's metadata.
         match inner.supervision.log_space_for(group, log.room(), log) {
             Room::Free => {}
             Room::Busy => return Err(Refusal::Busy.into()),
@@ -196,8 +197,8 @@ impl<M: StateMachine> Inner<M> {
         input: ShardInput<Proposal<M>, Read>,
         stopped: E,
     ) -> Result<(), E> {
-        // The mailbox limits bytes too, although the memory budget already does. A dropped future releases its share of that
-        // budget, but its proposal still uses memory here.
+        // The mailbox needs a byte limit of its own. The node's memory budget is not enough: a dropped `Pending` releases its share of
+        // that budget while its proposal is still in the mailbox.
         let limit = Weight {
             count: self.config.inbox_requests,
             bytes: self.config.queue_bytes,

@@ -16,7 +16,7 @@
 //!   entry, the *barrier*, and votes only for candidates that have this entry.
 //! - A *quorum recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the
 //!   *survivors*).
-//! - With lease reads, a follower that responds to its leader *promises* not to vote for an election timeout.
+//! - With lease reads, each response to the leader is a *promise*: the follower grants no vote during the next election timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +32,9 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable. A pre-vote has
-    /// nothing to store, so its write may be empty. An empty write completes when all earlier writes are durable.
+    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable.
+    ///
+    /// An own pre-vote takes the same path, but stores nothing. It just waits until all earlier writes are durable.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -170,7 +171,7 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        // If the leader is down and there are at most three voters, only the sender and this replica can succeed it.
+        // If the leader is down and there are at most three voters, the next leader can only be the sender or this replica.
         let has_no_other_successor =
             self.election.is_leader_down && self.configuration.voters.len() <= 3;
         if has_no_other_successor && !self.is_candidate_up_to_date(request) {
@@ -202,9 +203,10 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        // A candidate cannot win if it needs this replica's vote and lacks entries. If that candidate uses no pre-vote, it keeps
-        // raising the term, which would interrupt most of this replica's campaigns. This replica therefore campaigns at once.
-        // It does so only with a pre-vote, which raises no term, and only if it disturbs no leader, quorum recovery or transfer.
+        // This replica campaigns at once if the candidate lacks entries and cannot win without this replica's vote. Otherwise:
+        // 1. The candidate, if it uses no pre-vote, raises the term at each of its timeouts.
+        // 2. Each new term interrupts this replica's campaign, so the group stays without a leader for long.
+        // The early campaign must be harmless: it starts with a pre-vote, and disturbs no leader, quorum recovery or leadership transfer.
         let candidate_cannot_win = self.configuration.is_in_every_quorum(self.node)
             && !self.is_candidate_up_to_date(request);
         if candidate_cannot_win
@@ -219,8 +221,13 @@ impl Group {
 
     /// Whether this replica may vote for the candidate, apart from the rule of one vote per term.
     ///
-    /// The first two checks require that the candidate has applied a recent enough configuration. They are strictest on a replica
-    /// whose disk was wiped or that is still joining, because it may have forgotten entries. The third check is Raft §5.4.1.
+    /// The three checks, in order:
+    ///
+    /// 1. If the group knows this node by an earlier disk (*incarnation*), the replica may have forgotten entries. The candidate must
+    ///    then have applied a newer configuration than the one that records that disk.
+    /// 2. The candidate's configuration is not outdated. A joining replica requires that it has reached the barrier. Other replicas
+    ///    refuse a candidate that is no voter in their own, newer configuration.
+    /// 3. The candidate's log is up to date (Raft §5.4.1).
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)
             && self.accepts_candidate_configuration(candidate, request.configuration)

@@ -63,7 +63,7 @@ pub struct Progress {
     pub state: ProgressState,
     /// Whether the peer has responded since the last quorum check (thesis §6.2).
     pub recent_active: bool,
-    /// An upper bound for the index of the configuration change that added the peer.
+    /// The index of the configuration change that added the peer, or of a later one if the leader does not know the exact change.
     added_by: Index,
     /// The leader's tick at the peer's last response.
     last_response_tick: Option<u64>,
@@ -77,8 +77,8 @@ pub struct Progress {
     is_disk_full: bool,
     /// Whether the peer has declined a snapshot since it last accepted entries. A peer declines by acknowledging index 0.
     pub(super) has_declined_snapshot: bool,
-    /// Whether a snapshot transfer has just succeeded. The next snapshot request is then ignored if it comes from a joining replica
-    /// (one that is new to the group). Otherwise:
+    /// Whether a snapshot transfer has just succeeded, so that the peer's next snapshot request may be stale. Such a request is ignored
+    /// if the peer is a *joining* replica, which is new to the group. Otherwise:
     ///
     /// 1. The peer repeats its request during the transfer.
     /// 2. The transfer has its own connection, and ends before that request arrives.
@@ -197,8 +197,8 @@ impl Progress {
         self.last_response_tick = Some(tick);
     }
 
-    /// Excludes `ticks` from the time since the peer's last response, because the idle group sent no heartbeats during them.
-    /// The ticks still count for a peer that is cut off.
+    /// Handles `ticks` in which the group was idle and paused its heartbeats. A reachable peer had nothing to respond to, so its last
+    /// response moves forward by that time. For a peer that is cut off, the pause counts as silence.
     pub(crate) fn on_ticks_skipped(&mut self, ticks: u32) {
         if self.reachability == Reachability::Reachable {
             self.last_response_tick = self
@@ -307,13 +307,13 @@ impl Progress {
         self.client_awaited_commit = self.client_awaited_commit.max(index);
     }
 
-    /// Whether a client of the peer still waits, because the peer lacks the client's entry, or was not sent its commit index.
+    /// Whether a client of the peer still waits. The wait ends when the peer has the awaited entry, and was told that it is committed.
     pub(super) fn has_waiting_client(&self) -> bool {
         self.client_awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer should be sent a newer commit index at once. All peers must learn of commits up to `urgent_commit` without
-    /// delay. This peer must also learn of the commits that its clients wait for.
+    /// Whether the peer should be sent a newer commit index at once. Two indexes are urgent: the one that the peer's clients wait for,
+    /// and `urgent_commit`, which the leader sets for all peers.
     pub(super) fn needs_commit_at_once(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.client_awaited_commit.max(urgent_commit)
     }

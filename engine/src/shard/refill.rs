@@ -1,11 +1,12 @@
-//! Repairs ("refills") a replica whose state, the data of its state machine, is damaged, or whose log cannot be read.
+//! Repairs ("refills") a replica whose state is damaged, or whose log cannot be read. The **state** is the data of its state machine.
 //!
-//! The **apply stage**, the worker that applies committed entries, **halts** a group when the state machine fails at one of its entries.
-//! It reports the halt, and the replica tries these remedies in order. The replica goes to the next remedy if the state machine fails
-//! again without getting past that entry.
+//! The **apply stage** is the worker that applies committed entries. If the state machine fails at an entry, the apply stage **halts**
+//! the group: it applies no further entries, and calls for a repair (`on_halted`). The replica then tries these remedies in order:
 //! 1. It restores its own snapshot, and replays its log.
 //! 2. It gets a snapshot from a peer.
 //! 3. It waits.
+//!
+//! A remedy has failed if the state machine fails again at the same entry or an earlier one.
 //!
 //! One pass through the remedies is a **round**. A timer runs while the replica waits, either in step 3 or for a peer's snapshot.
 //! When the timer expires, the next round starts at step 1, with twice the timeout.
@@ -17,7 +18,13 @@
 //! - Otherwise the state is restored from a snapshot that covers the entry: the replica's own if possible, or else a peer's.
 //!
 //! Other modules also use `stop_serving`, for a replica whose data is intact but must not be served. Such a stop is a **withdrawal**,
-//! and starts no repair. A `Failure` is the reason for either kind of stop.
+//! and starts no repair.
+//!
+//! The **Raft core** (`self.raft`) carries out the remedies. `self.step` passes it an input, and `turn` collects the output of the
+//! current iteration of the event loop. These inputs start the remedies:
+//! - `StateLost(Some(snapshot))` restores that local snapshot.
+//! - `StateLost(None)` requests a snapshot from a peer.
+//! - `Halt` stops applying entries.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -162,13 +169,16 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the apply stage's report that it has halted this group at `index`.
     ///
-    /// The report is outdated if the replica has meanwhile become a witness (a voter without state), or if it already needs or restores
-    /// a snapshot. No remedy starts then, and the apply stage is told to resume. That is safe, because it gets no entry to apply before
-    /// a new state is in place.
+    /// The report is outdated in two cases:
+    /// - The replica has meanwhile become a witness (a voter without state).
+    /// - The replica already needs or restores a snapshot (`awaits_state`).
+    ///
+    /// An outdated report starts no remedy, and the apply stage is told to resume. That is safe, because the apply stage gets no
+    /// further entry until a new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
         if self.is_witness || self.awaits_state() {
             if self.raft.log().needs_snapshot() {
-                // The Raft core must still learn that the state has failed (`None` requests a peer's snapshot). Otherwise:
+                // The Raft core must still learn that the state has failed. Otherwise:
                 // 1. The core waits for a snapshot only because an entry is unreadable.
                 // 2. A leader overwrites that entry, which ends the wait.
                 // 3. The replica continues with the failed state.
@@ -197,7 +207,6 @@ impl<P, R> Replica<P, R> {
         } else {
             0 // no further round is scheduled
         };
-        // `StateLost` makes the Raft core restore the given snapshot, or request one from a peer if none is given.
         let input = match remedy {
             Remedy::OwnSnapshot => Input::StateLost(self.snapshot_to_replay_from()),
             Remedy::PeerSnapshot => Input::StateLost(None),
@@ -211,7 +220,7 @@ impl<P, R> Replica<P, R> {
         };
         let group = self.group;
         tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {next_step}");
-        // The pending apply tasks and configuration changes belong to the failed state, so they are dropped.
+        // The committed configuration changes, and the apply tasks that are held back for them, belong to the failed state.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
         self.step(turn, input);
@@ -241,10 +250,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Requests a snapshot for a former witness, whose log has no payloads. Without a snapshot, it would lack all earlier writes.
+    /// Requests a snapshot for a former witness. A witness stores entries without their payloads, so its log cannot rebuild the state.
     ///
     /// This happens if the group removes a witness and adds it again as a member with data, before the replica is deleted.
-    /// `added_at` is the index of that second change.
+    /// `added_at` is the index of the configuration change that has added it again.
     pub(super) fn request_state_as_former_witness(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -252,7 +261,7 @@ impl<P, R> Replica<P, R> {
     ) {
         self.transitions().held_apply_tasks = None;
         self.raft.discard_witness_entries(added_at);
-        self.raft.evict_entries(); // empties the entry cache, because only a read from disk detects missing payloads
+        self.raft.evict_entries(); // drops cached entries, because missing payloads are detected only in reads from disk
         self.step(turn, Input::StateLost(None));
         // The state is missing, which is reported like damage. A withdrawal would mean that the data is intact.
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
@@ -274,7 +283,8 @@ impl<P, R> Replica<P, R> {
     /// Handles an entry that the log cannot read. The Raft core already knows of it, and awaits a snapshot if the entry is unapplied.
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;
-        if self.awaits_state() {
+        let is_entry_unapplied = self.awaits_state();
+        if is_entry_unapplied {
             tracing::error!(%group, %index, "an entry that is not applied cannot be read: its own snapshot or a peer's replaces the state");
             let is_covered_by_own_snapshot = self.snapshots.index() >= index;
             if self.raft.log().needs_snapshot() && is_covered_by_own_snapshot {

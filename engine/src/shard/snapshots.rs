@@ -12,9 +12,12 @@
 //! a peer needs compacted entries ─▶ a snapshot is created, unless one is recent enough ─▶ it is sent
 //! a snapshot arrives ─▶ Raft accepts it ─▶ the log is durably reset to continue after it ─▶ the state is restored
 //! ```
-//! The **core** is the replica's Raft logic. The **apply stage** is the worker that runs the state machine. A [`Turn`] is the context
-//! of one iteration of the event loop (the [`Shard`]), and collects its output. A **witness** is a voter without state, whose entries
-//! have no payloads.
+//! The entry points are `maybe_save`, which starts saves, `on_snapshot_done`, which handles their results, and `on_install`.
+//!
+//! - The **core** (`self.raft`) is the replica's Raft logic. `self.step` passes it an input.
+//! - The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//! - A [`Turn`] is the context of one iteration of the event loop (the [`Shard`]), and collects its output.
+//! - A **witness** is a voter without state, whose entries have no payloads.
 //!
 //! A snapshot must have the membership as of its last entry. No save therefore starts while the core has a membership change that the
 //! state machine has not reached.
@@ -51,13 +54,13 @@ pub(super) struct Snapshots {
     paused_until: u64,
     /// The bytes submitted to the apply stage since the last save.
     bytes_since_save: u64,
-    /// The running or last flush deletes the snapshot files before this index.
+    /// The index below which the most recently started flush deletes the snapshot files.
     keep_files_from: Index,
     /// The lowest index that a snapshot must cover to be useful to a waiting peer. Zero if no peer waits.
     min_index_for_peer: Index,
     /// The number of applied entries to keep, while a compaction that `shorten_log` has requested is pending.
     requested_log_length: Option<u64>,
-    /// Whether the last save was a flush, successful or not. If so, a due snapshot for a peer starts before the next flush.
+    /// Whether the last save was a flush, successful or not. `maybe_save` uses it to alternate flushes and snapshots for peers.
     was_last_save_flush: bool,
     /// Whether the state machine is restoring a snapshot.
     is_restoring: bool,
@@ -188,6 +191,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the core and the state machine have reached the same membership.
     pub(super) fn has_applied_current_membership(&self) -> bool {
+        // `transitions` tracks the membership changes in progress, and the apply tasks that are held back for such a change.
         !self.has_transition(|transitions| {
             transitions.held_apply_tasks.is_some() || transitions.is_reconfiguring()
         })
@@ -201,7 +205,6 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the log should be compacted: on request, because it is long, or to get rid of an unreadable entry.
     fn is_compaction_due(&self, turn: &Turn<P, R>) -> bool {
-        // `applying` is the last index that was submitted to the apply stage.
         let submitted_index = self.raft.log().applying();
         let durable_index = self.snapshots.durable_index();
         let bytes_since_save = self.snapshots.bytes_since_save;
@@ -240,7 +243,7 @@ impl<P, R> Replica<P, R> {
         // and the constant flushes of a busy group must not block the peer's snapshot.
         let should_flush_first = is_flush_due && !self.snapshots.was_last_save_flush;
         if is_peer_snapshot_due && !should_flush_first {
-            // A snapshot for a peer needs disk space, and one of the node's limited slots for transfers.
+            // A snapshot for a peer needs disk space, and a slot in the bounded queue of files that wait for their transfer.
             if self.reserve_for_transfer(turn) {
                 return self.start_reserved_snapshot(turn);
             }
@@ -248,6 +251,7 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.min_index_for_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
         }
+        // No snapshot for a peer has started. A replica that cannot save by a flush writes its fallback instead.
         if is_flush_due {
             self.start_flush(turn, self.oldest_useful_snapshot_index());
         } else if is_compaction_due || self.lacks_fallback() {
@@ -288,12 +292,12 @@ impl<P, R> Replica<P, R> {
     /// when the disk is almost full.
     fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // Each priority of work has a `floor`: the disk space that it must leave free. The disk counts as almost full if the space
-        // that is free for client writes (`Puts`) is below the highest floor (`Spare`). `fits` adds the floor of `Puts` to `margin`.
+        // `account` tracks the disk's free space. Each priority of work has a `floor`: the space that such work must leave free.
+        // `Spare` has the highest floor, so it is refused first as the disk fills. Client writes (`Puts`) are refused `margin` bytes later.
+        // The disk counts as almost full if client writes have less than that margin left.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
-        if turn.is_state_persistent
-            && (self.lacks_fallback() || !account.fits(Priority::Puts, margin))
-        {
+        let is_disk_almost_full = || !account.fits(Priority::Puts, margin);
+        if turn.is_state_persistent && (self.lacks_fallback() || is_disk_almost_full()) {
             self.start_flush(turn, self.oldest_useful_snapshot_index());
         }
     }
@@ -335,8 +339,8 @@ impl<P, R> Replica<P, R> {
         (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
     }
 
-    /// Returns the lowest index at which a snapshot is useful. The log must continue after the snapshot, so this is the last compacted
-    /// index. If a request of `shorten_log` is pending, it is the index up to which that request will compact.
+    /// Returns the lowest index at which a snapshot is useful. A snapshot is useful only if the log has all entries after it, so the
+    /// result is the last compacted index. The compaction of a pending `shorten_log` request counts as if it had already happened.
     fn oldest_useful_snapshot_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
         // Without a request, `requested_end` is zero and has no effect.
@@ -357,8 +361,9 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Deletes the snapshot files up to the index `restored`, from which the state was restored. That state is already durable, so the
-    /// flush task gets index zero, which makes it only delete files.
+    /// Deletes the snapshot files that are obsolete after a restore: those up to the restored snapshot's index, `restored`.
+    ///
+    /// A flush task does the deletion. The restored state is already durable, so the task gets index zero, which means "flush nothing".
     pub(super) fn delete_restored_files(&mut self, turn: &mut Turn<P, R>, restored: Index) {
         if self.savable_index(turn).is_some() {
             self.snapshots.flushed_index = self.snapshots.flushed_index.max(restored);
@@ -372,7 +377,7 @@ impl<P, R> Replica<P, R> {
         snapshots.is_save_running = true;
         snapshots.was_last_save_flush = true;
         snapshots.keep_files_from = keep_files_from;
-        // A peer's request that the newest snapshot satisfies is cleared. It would become due again when that snapshot is dropped below.
+        // Clear a peer's request that is already satisfied. Otherwise, dropping `newest` below would trigger a needless new snapshot.
         if snapshots.min_index_for_peer <= snapshots.index() {
             snapshots.min_index_for_peer = Index::ZERO;
         }
@@ -419,13 +424,13 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Replaces a snapshot that has waited for a worker with one of the current state, which may have advanced meanwhile. Returns
-    /// whether the new snapshot has started.
+    /// Starts a queued snapshot again when a snapshot thread is free to write it, because the state may have advanced during the wait.
+    /// Returns whether the snapshot has started. `on_begin_snapshot` lists the steps.
     fn restart_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
         self.snapshots.is_save_running = false; // otherwise `start_snapshot` would do nothing
         self.start_snapshot(turn);
         let has_started = self.snapshots.is_save_running;
-        self.snapshots.is_save_running = true; // the worker reports an outcome in both cases, and only that ends the save
+        self.snapshots.is_save_running = true; // the save ends only with the thread's report, even if nothing has started
         has_started
     }
 
@@ -486,7 +491,7 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.paused_until = turn.ticks + pause;
                 self.mark_dirty(turn); // an idle replica gets no ticks, so it must wake for the pause to end
             }
-            // The worker has written no file, for example because `on_begin_snapshot` could not start the snapshot.
+            // The snapshot thread has written no file, for example because `on_begin_snapshot` could not start the snapshot.
             SnapshotDone::Postponed => self.snapshots.is_save_running = false,
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_save_running = false;
@@ -624,8 +629,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Handles a snapshot that the core has accepted. `write` is the log write that resets the log. The snapshot's membership is
-    /// added to it, so that the reset and the membership are stored atomically. `batch` lists the work that waits until `write` is durable.
+    /// Handles a snapshot that the core has accepted.
+    ///
+    /// - `write` resets the log. The snapshot's membership is added to it, so that the reset and the membership are stored atomically.
+    /// - `batch` lists the work that waits until `write` is durable. The restore of the state is added to it.
     pub(super) fn on_install(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -635,8 +642,8 @@ impl<P, R> Replica<P, R> {
     ) {
         self.update_witness_flag(); // the snapshot's membership may have changed this replica's role
         self.refuse_reads_as_witness(turn);
-        // `transitions` tracks the membership changes in progress. The snapshot supersedes all changes up to its index, so their
-        // callers get their responses now. It also supersedes the apply tasks that were held back for a change.
+        // The snapshot supersedes all membership changes up to its index, so their callers get their responses now. It also supersedes
+        // the apply tasks that were held back for a change.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
         let later_changes = self
@@ -648,8 +655,8 @@ impl<P, R> Replica<P, R> {
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_response));
-        // The description is the replica's metadata in the log, and includes the membership. `encoded_description` adds the role and
-        // address with which a rejoining replica asks to join, so that this write does not erase them.
+        // `encoded_description` is `description()`, which includes the membership, plus any pending rejoin of the group or export of the
+        // data. The write replaces all stored metadata, so it would otherwise erase those.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
@@ -702,10 +709,10 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Handles step 2 in the writing of a snapshot:
-    /// 1. `start_snapshot` queues the snapshot for the workers.
-    /// 2. A worker becomes free, and asks for the current state.
-    /// 3. The worker gets a snapshot of the current state, or the task `Postpone` if none can start now.
-    /// 4. The worker reports its outcome, which ends the save.
+    /// 1. `start_snapshot` queues the snapshot for the threads that write snapshot files.
+    /// 2. One of those threads becomes free, and asks for the current state.
+    /// 3. The thread gets a snapshot of the current state, or the task `Postpone` if none can start now.
+    /// 4. The thread reports its outcome, which ends the save.
     pub(super) fn on_begin_snapshot(&mut self, group: GroupId) {
         let turn = &mut self.turn;
         let replica = self.groups.get_mut(&group);

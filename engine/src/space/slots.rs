@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 
 use crate::types::NodeId;
 
-/// This many files may always wait for one peer: the transport sends three at a time, and one more is written meanwhile.
+/// The number of files that may wait for one peer, whatever their size. The transport sends three at a time, and one more is written
+/// meanwhile.
 const MAX_FILES: u32 = 4;
 /// More than `MAX_FILES` files may wait while their total size is below this, because small files are sent faster than they are
 /// written.

@@ -3,8 +3,9 @@
 //! Each connection begins with an *offer*, which describes the file. The peer responds with the offset at which to resume, and the
 //! file follows in chunks. [`SendingSnapshot`] implements this protocol, and this module does its network and disk I/O.
 //!
-//! The engine learns of the transfer's start and outcome through its callback, the *observer*. These events have the type
-//! `SnapshotSending`. A [`Travelling`] is the id of one transfer: its group, peer and snapshot index.
+//! The engine learns of the transfer's start and outcome through its callback, the *observer*. Each such event is a `SnapshotSending`,
+//! not to be confused with the state machine `SendingSnapshot`. A [`Travelling`] is the id of one transfer: its group, peer and snapshot
+//! index.
 
 use std::sync::Arc;
 
@@ -277,7 +278,7 @@ impl Transfer {
         let reporter = self.reporter.lock();
         tracing::warn!(travelling = ?reporter.travelling(), "a snapshot made no progress and is given up");
         if *self.reachability.lock() == Reachability::Unreachable {
-            reporter.on_unreachable();
+            reporter.on_unreachable(); // the transfers that are already queued for this peer are aborted too
         }
         self.sender.lock().tick(self.shared.now()); // ends the transfer, because its deadline has passed
     }
