@@ -1,18 +1,19 @@
 //! The background thread of the write-ahead log, which does the work that no append should wait for.
 //!
 //! The log is a sequence of files, called *segments*. The writer appends *batches* of records to the newest one, the *active* segment.
-//! A record is *live* until a later one supersedes it. The thread has two jobs:
-//! - It frees old segments, after moving their live records to the end of the log (module `compact`).
-//! - It keeps a *pool* of preallocated files for future segments. The *reserve* manages that pool, and wakes the thread when it has work.
+//! A record is *live* until a later one supersedes it. The thread drives two components:
+//! - The *compactor* frees the oldest segment. It first moves that segment's live records to the end of the log, which is a *rewrite*.
+//! - The *reserve* keeps a *pool* of preallocated files for future segments. It also wakes the thread when there is work.
 //!
 //! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the lock on
 //! the log's in-memory state with the writer, so a slow read of old records delays no append.
 //!
-//! Moving the oldest segment's live records is a *rewrite*, which competes with appends for the disk. Two rules limit its cost:
-//! - If the log will exceed its size limit only with its next segment, the rewrite waits until the active segment is three quarters
-//!   full. Many records are superseded before then, and rewriting at a segment's start doubles the p99 latency.
-//! - A slowly growing log rewrites in small steps with pauses, so that appends stall less. The log may be one segment larger
-//!   meanwhile. Fast growth or a full disk ends the pauses.
+//! A rewrite keeps the log within its size limit, but competes with appends for the disk. Two rules limit that cost:
+//! - The compactor starts late. If the log is within its limit, but the next segment would exceed it, the rewrite waits until the
+//!   active segment is three quarters full. Many records are superseded before then, and rewriting at a segment's start doubles the
+//!   p99 latency.
+//! - The compactor is *throttled* while the log grows slowly: it rewrites in small steps with pauses, so that appends stall less. The
+//!   log may be one segment larger meanwhile. Fast growth or a full disk ends the throttling.
 
 use std::io;
 use std::sync::Arc;
@@ -22,13 +23,15 @@ use crate::compact::Compactor;
 use crate::reserve::PoolStatus;
 use crate::writer::Shared;
 
-/// The interval at which the thread checks the free space. The check runs while the disk is full. It also runs if the pool may hold
-/// more files than it needs, because those files are created and deleted as the free space changes.
+/// The interval at which the thread checks the free space. The check is needed in two cases:
+/// - The disk is full.
+/// - The pool is configured with optional extra files, which are created and deleted as the free space changes.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// The log counts as growing slowly if its previous segment was active for longer than this.
 const SLOW_SEGMENT: Duration = Duration::from_secs(2);
 
-/// The background work, done in bounded steps that are called *turns*. A thread runs them in production. Tests call `LogDb::prepare`.
+/// The background work, done in bounded steps that are called *turns*. In production, the background thread runs the turns.
+/// Tests run them through `LogDb::prepare`.
 pub(crate) struct Background {
     shared: Arc<Shared>,
     pub(crate) compactor: Compactor,
@@ -71,17 +74,17 @@ impl Background {
                 active_since = Instant::now();
             }
             self.compactor.may_throttle = is_growing_slowly && reserve.has_space();
-            let has_more_work = self.turn();
-            if let Err(error) = &has_more_work
+            let turn_result = self.turn();
+            if let Err(error) = &turn_result
                 && !has_warned
             {
                 tracing::warn!(%error, "no file for a later log segment; no new entries without free space");
             }
             // The warning is not repeated until the disk has had space for the pool again.
             has_warned =
-                has_more_work.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
-            match has_more_work {
-                Ok(true) => {}
+                turn_result.is_err() || (has_warned && self.pool_status == PoolStatus::NoSpace);
+            match turn_result {
+                Ok(true) => {} // more work is ready
                 // A complete pool needs no check of the free space, so the thread sleeps until it is woken.
                 Ok(false) if self.pool_status == PoolStatus::Complete => reserve.wait(None),
                 Ok(false) | Err(_) => reserve.wait(Some(SPACE_CHECK_INTERVAL)),

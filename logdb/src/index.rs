@@ -102,7 +102,7 @@ pub(crate) struct Group {
     /// The newest batch that holds a dead block of the group, or 0 if there is none.
     newest_dead_batch: u64,
     /// The last compacted entry that shares no block with a live entry. The entries up to it take no disk space once
-    /// `newest_dead_batch` is freed.
+    /// `newest_dead_batch` is freed. For example, with the blocks 1..=5 and 6..=9, a compaction up to entry 7 sets this field to 5.
     last_dead_entry: LogIndex,
 }
 
@@ -203,9 +203,9 @@ impl Group {
     }
 
     /// Returns two figures for the disk usage report: the live bytes of all the group's entries, and the bytes of its live items
-    /// in the batches up to `through`. The second figure is 0 if `through` is `None`.
-    pub(crate) fn needed_bytes(&self, through: Option<u64>) -> (u64, u64) {
-        let is_old = |sequence: u64| through.is_some_and(|through| sequence <= through);
+    /// in the batches up to `last_old_batch`. The second figure is 0 if `last_old_batch` is `None`.
+    pub(crate) fn needed_bytes(&self, last_old_batch: Option<u64>) -> (u64, u64) {
+        let is_old = |sequence: u64| last_old_batch.is_some_and(|last| sequence <= last);
         let old = self.live_items().filter(|(sequence, _)| is_old(*sequence));
         (self.entry_bytes, old.map(|(_, bytes)| bytes).sum())
     }

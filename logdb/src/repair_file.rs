@@ -194,8 +194,8 @@ impl Repairs {
         here.next_back().map(|hole| &hole.loss)
     }
 
-    /// Returns whether a repair accounts for a problem that `verify` has found at this offset. The offset may be within a hole. It may
-    /// also be the hole's end, because `verify` reports missing batches at the first batch after them.
+    /// Returns whether a repair accounts for a problem that a verification of the log has found at this offset. The offset may be within
+    /// a hole. It may also be the hole's end, because missing batches are reported at the first batch after them.
     pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {

@@ -60,7 +60,7 @@ struct Window {
     start: u64,
     bytes: Bytes,
     /// The first read error. While it is set, reads return no bytes.
-    failed: Option<io::Error>,
+    read_error: Option<io::Error>,
 }
 
 impl SegmentReader {
@@ -88,10 +88,11 @@ impl SegmentReader {
             let read = self.file.read_exact_at(&mut bytes, offset);
             window.start = offset;
             window.bytes = match read {
-                Ok(()) if window.failed.is_none() => bytes.into(),
+                Ok(()) if window.read_error.is_none() => bytes.into(),
                 read => {
-                    let failed = window.failed.take();
-                    window.failed = failed.or_else(|| read.err());
+                    // This read or an earlier one has failed. The first error is kept.
+                    let earlier_error = window.read_error.take();
+                    window.read_error = earlier_error.or_else(|| read.err());
                     Bytes::new()
                 }
             };
@@ -102,8 +103,8 @@ impl SegmentReader {
 
     /// Takes the first read error, if any. The caller must check it before concluding that a batch or header is absent.
     pub(crate) fn check_read(&self) -> Result<(), Error> {
-        let failed = self.window.borrow_mut().failed.take();
-        failed.map_or(Ok(()), |error| Err(Error::io("reading a segment")(error)))
+        let read_error = self.window.borrow_mut().read_error.take();
+        read_error.map_or(Ok(()), |error| Err(Error::io("reading a segment")(error)))
     }
 
     /// Returns the batch or hole at `offset`, taking earlier repairs into account.
@@ -163,7 +164,7 @@ impl SegmentReader {
     }
 
     /// Returns whether the rest of the file proves that batch `sequence` was once durable. The caller has expected that batch at
-    /// `offset`, and has not found it. True therefore means corruption, and false means that the last write may have been interrupted.
+    /// `offset`, and has not found it. With a proof, the log is corrupt. Without one, a crash may just have interrupted the last write.
     ///
     /// The proof is any of these headers at or after `offset`:
     /// - A header that records that batch `sequence` was synced.

@@ -64,7 +64,8 @@ impl DurableSignal {
         let (word, wanted) = self.word_and_value(sequence);
         loop {
             let value = word.load(Ordering::Acquire);
-            // The difference wraps around. A result in the upper half of the range means that the word is already past `wanted`.
+            // The batch is durable if the word has reached or passed `wanted`. If it has passed, the subtraction wraps around, and gives
+            // a result in the upper half of the range.
             let distance = wanted.wrapping_sub(value & !FENCED_BIT);
             if distance == 0 || distance > u32::MAX / 2 {
                 return Ok(());

@@ -60,7 +60,7 @@ impl Addresses {
         };
         self.named_index = index_of_new.or_else(index_of_current).unwrap_or(0);
         self.named = addresses;
-        // The introduced address stays first. It is introduced again, because it may be among the named ones now.
+        // The introduced address must still be tried first, but the new list may name it. `introduce` handles both cases.
         if let Some(introduced) = self.introduced.take() {
             self.introduce(introduced);
         }

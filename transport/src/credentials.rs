@@ -69,8 +69,8 @@ pub struct Ends {
     verifier: Arc<dyn ClientCertVerifier>,
     /// What a peer's certificate must name: its node id, its host, or nothing.
     pub(crate) check: Arc<PeerCheck>,
-    /// A second `Ends`, for a node that has separate certificate files for outgoing connections. Its connector is then used instead
-    /// of `connector`. Its own `dialling` is `None`.
+    /// The configurations that are built from separate certificate files for outgoing connections, if the node has such files.
+    /// Outgoing connections then use the `connector` of this nested `Ends`. The nested value has no further `dialling`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
 }
 
@@ -120,8 +120,8 @@ impl Credentials {
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
-                // The main files give an `Ends` in the same way, but with `dialling` set. The two sets of files are reloaded separately,
-                // so each rebuilt value shares the same `dialling`.
+                // The main files are built like the dialling files, and their `Ends` also gets `dialling`. A reload of the main files
+                // keeps the same `dialling`, which reloads its own files.
                 let build_main = move |files: &CertificateFiles, parsed| {
                     Ok(Ends {
                         dialling: dialling.clone(),

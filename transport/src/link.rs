@@ -8,21 +8,31 @@
 //!    ▲                               │
 //!    └──── disconnect(generation n) ─┘     a disconnect of an older generation is ignored
 //! ```
+//!
 //! Each transition is atomic, and the observer (the receiver of connection events) is notified under the same lock. An ending
 //! connection therefore cannot close the queue of its successor, and the observer sees the events of both in order.
+//!
+//! # Dialling
 //!
 //! Of two nodes, the one with the lower id dials. The other one can only send an **introduction**, which gives its address and
 //! asks to be dialled. A link's **dial task** dials if this node has the lower id, and sends introductions otherwise.
 //!
-//! The link stores two kinds of address: an **introduced** one from the peer's introduction, and the **named** ones that the
-//! memberships of this node's groups list for the peer. The node's **address book** is separate from its links. It has the last known
-//! address of each node that is registered in the cluster, and a dial tries that address before the link's.
+//! A peer's address has one of three sources:
+//!
+//! | Source | Content | Stored in the link |
+//! |---|---|---|
+//! | The node's **address book** | The last known address of each registered node. A dial tries it first. | No |
+//! | An **introduced** address | The address in the peer's introduction. | Yes |
+//! | The **named** addresses | The addresses that the memberships of this node's groups list for the peer. | Yes |
+//!
+//! A link exists while it stores an address, its dial task runs, or a connection is up. [`crate::links`] creates and removes links.
+//!
+//! # Sending
 //!
 //! Two parties write to the socket. The **connection's task** can send every frame. A **sending thread**, which is any thread that
 //! queues messages, may write a small frame itself. Under a light load, messages that are not urgent may be **deferred** for a few
-//! milliseconds, so that they share a frame ([`crate::deferral`]).
-//!
-//! A link exists while it stores an address, its dial task runs, or a connection is up. [`crate::links`] creates and removes links.
+//! milliseconds, so that they share a frame ([`crate::deferral`]). A message is **due** when it should be sent without
+//! further delay.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -111,6 +121,7 @@ pub struct Link {
     pub label: PeerLabel,
     /// The traffic counters by group, which all links share.
     pub(crate) traffic: Arc<Traffic>,
+    /// The metric for the number of heartbeats in each sent frame, which all links share.
     pub(crate) heartbeats_per_frame: Histogram,
     /// The number of frames received from the peer.
     pub(crate) received_frames: AtomicU64,
@@ -182,7 +193,7 @@ impl State {
     }
 }
 
-/// Whether the caller must start the dial task, which seeks the peer. The methods that give a link an address return this value.
+/// Whether the caller must start the link's dial task. The methods that give a link an address return this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "without the task nobody dials"]
 pub enum Seek {
@@ -243,7 +254,8 @@ impl Link {
         })
     }
 
-    /// Applies `change`. If that calls for a dial task, the task counts as running at once, so that only one caller starts it.
+    /// Applies `change`, and returns `Seek::Begin` if the link then has an address but no dial task. The task counts as running from
+    /// that moment, so that only one caller starts it.
     fn update_addresses(&self, change: impl FnOnce(&mut State)) -> Seek {
         let mut state = self.state.lock();
         change(&mut state);
@@ -459,7 +471,7 @@ impl Link {
         self.push_deferring(envelopes.drain(..), None)
     }
 
-    /// Like [`Self::push`]. Passing `Some` for `may_defer` enables both of these optimizations for a light load:
+    /// Like [`Self::push`], with two optimizations for a light load. Both are off if `may_defer` is `None`:
     ///
     /// - The messages for which `may_defer` returns true may be deferred.
     /// - The calling thread writes a small frame to the socket itself.
@@ -477,9 +489,9 @@ impl Link {
         let is_up = state.connection.is_some();
         // The closure runs for each message, and updates the traffic counters of the message's group.
         self.traffic
-            .count(self.node, envelopes.as_slice(), |counted, bytes| {
-                counted.sent_bytes += if is_up { bytes } else { 0 };
-                counted.unsent += u64::from(!is_up);
+            .count(self.node, envelopes.as_slice(), |counters, bytes| {
+                counters.sent_bytes += if is_up { bytes } else { 0 };
+                counters.unsent += u64::from(!is_up);
             });
         if let Some(up) = &mut state.connection {
             let had_deadline = up.deferral.deadline().is_some();
@@ -519,13 +531,14 @@ impl Link {
             }
             up.update_queue_gauge();
         } else {
-            // All messages are dropped. `on_unsent` counts only the heartbeats among them.
+            // All messages are dropped, and were counted as `unsent` above. `on_unsent` keeps a separate count of the heartbeats.
             self.traffic.on_unsent(envelopes.as_slice());
             to_resend.extend(envelopes.as_slice().iter().filter_map(Unsent::of));
         }
         drop(state);
         if let Some((mut frame_writer, wake_task)) = direct_write {
             frame_writer.encode_items(|item| self.on_oversized(item));
+            // The connection's task writes whatever the socket does not accept at once.
             if !frame_writer.flush_now() {
                 wake_task.notify_one();
             }

@@ -313,8 +313,8 @@ impl<M: StateMachine> Node<M> {
     /// Acknowledged commands can be lost if these nodes together are a majority of `members`:
     ///
     /// - The wiped nodes.
-    /// - The members that have been absent since those nodes were added to the group. Such a member has never seen the lost data
-    ///   directories, so it cannot detect the wipe.
+    /// - The members that have been offline ever since the wiped nodes were first added to the group. Such a member has never seen the
+    ///   lost data directories, so it cannot detect the wipe.
     ///
     /// # Errors
     /// The members are invalid or omit this node, or the log cannot be written. A node that has left the group gets
@@ -480,6 +480,7 @@ impl<S: State> Node<InMemory<S>> {
             return Err(CallError::Empty);
         }
         let output = self.propose(group, command).await?;
+        // `InMemory` returns `None` only for an entry that is not a command.
         Ok(output.ok_or(ProposeError::Unknown)?)
     }
 

@@ -8,11 +8,13 @@
 //! - A *history* request asks for a summary of the receiver's log, to check that two replicas' logs have the same origin.
 //! - A *barrier* request asks for a committed index, which a joining replica needs before it may vote.
 //!
+//! The table lists the newer messages. [`Rpc`] documents the purpose of each.
+//!
 //! | `Rpc` | Sent as this `Message` | What a node of an earlier release does with it |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
-//! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | It sends this in response to a `HistoryRequest`. |
-//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed` | It ignores the message if the membership in it lists that node. |
+//! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | Only such a node sends it, after a `HistoryRequest`. |
+//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed` | It ignores the message if it is listed as a member there. |
 //! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | A leader confirms the read with a quorum. |
 //! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It sends this in response to a `BarrierRequest`. |
 //! | `WakeUp`, `MembershipRequest` | `AmIMember` | It restarts the timers of an idle group, and responds only to a non-member. |
@@ -20,18 +22,16 @@
 //! | `Join` of a node that still waits for its `BarrierResponse` | `Join` in term 0 | It ignores the term. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
-//! `Removed` has the sender's membership. The sender's log summary is an [optional field](super::notes) of that membership, which
-//! an earlier release skips.
+//! `Removed` carries a *report*: the sender's membership, its applied index, and optionally the summary of its log (its `history`).
+//! The summary travels as an [optional field](super::notes) of the membership, which an earlier release skips.
 //!
-//! Some messages share a wire form, so `decode` cannot tell which of them was sent. It returns one of them, and the core's handler
-//! for that one also covers the others:
+//! Some messages share a wire form, so `decode` cannot tell which of them was sent. It always returns the same one, and the
+//! core's handler for that message also covers the others:
 //!
 //! - `WakeUp` arrives as `MembershipRequest`.
 //! - `LeadershipOffer` arrives as `LeadershipRequest`.
 //! - `StaleTerm` arrives as `AppendEntriesResponse`.
-//! - Each of the three forms of `Removed` arrives as `HistoryResponse` if it has a log summary, and otherwise as `RemovalNotice`.
-//!
-//! [`Rpc`] documents the purpose of each message.
+//! - A report arrives as `HistoryResponse` if it has a log summary, and otherwise as `RemovalNotice`.
 
 use std::sync::Arc;
 
@@ -237,8 +237,9 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // `configuration` is normally the index of the candidate's last applied configuration change. With the highest possible
-        // value, an earlier release responds even if it knows the sender by another incarnation.
+        // `configuration` is normally the index of the candidate's last applied configuration change. An earlier release ignores a
+        // candidate whose incarnation differs from the recorded one, unless that candidate's configuration is newer than its own. The
+        // highest possible index therefore always gets a response.
         configuration: Index(u64::MAX),
     })
 }
@@ -262,7 +263,7 @@ fn decode_report(mut membership: Arc<Membership>, applied: Index) -> Rpc {
     })
 }
 
-/// Encodes a report (the sender's membership, applied index and history) as `Removed`.
+/// Encodes a report as `Removed`.
 ///
 /// Attaching the history copies the membership, and any node can request reports repeatedly. To save memory, a report reuses the
 /// copy in the last queued message if that message has the same membership and history.
@@ -281,7 +282,7 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     let outboxes = queued
         .into_iter()
         .flat_map(|effects| [&effects.send, &effects.send_when_durable]);
-    let shared = outboxes
+    let queued_membership = outboxes
         .filter_map(|queue| queue.last())
         .find_map(|last| match &last.message {
             Message::Removed {
@@ -295,7 +296,7 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
     let new_membership =
         || Arc::new(Arc::unwrap_or_clone(membership).with_history_summary(*history));
     Message::Removed {
-        membership: shared.unwrap_or_else(new_membership),
+        membership: queued_membership.unwrap_or_else(new_membership),
         applied,
     }
 }

@@ -45,6 +45,8 @@ struct UnconfirmedCommands {
 
 impl<M: StateMachine> Inner<M> {
     /// The body of the timer thread. Returns when the host stops.
+    ///
+    /// `self.leading` holds the groups that this node leads, each with the time at which that leadership began.
     pub(super) fn run_timer(&self) {
         let mut balancer = Balancer::new(self.mailboxes.len());
         let mut unconfirmed = Vec::new();

@@ -67,7 +67,7 @@ pub struct Membership {
     pub joint: Option<Joint>,
     /// The log index of the change that produced this membership, or zero for the initial one. It serves as a version number.
     pub index: Index,
-    /// The incarnation of each member, which is the random id of its data directory, once a leader has recorded it.
+    /// The incarnation of each member: the random id of its data directory. A member is absent until a leader has recorded that id.
     ///
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
     /// left the group and joined again. See [`super::extensions::incarnation`].
@@ -75,9 +75,11 @@ pub struct Membership {
     /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
     /// commands. It is unrelated to the version of the membership's own encoding.
     ///
-    /// `Formats` also has two private fields that are unrelated to formats, `founders` and `history_summary`. They are kept there
-    /// because `Membership` cannot gain a field without breaking its released API. `founders` has digests of the initial members, and
-    /// `history_summary` describes the log. Replicas compare both to detect a group that was created twice.
+    /// A new field in `Membership` would break its released API. `Formats` therefore also holds two private fields that are unrelated
+    /// to formats. Replicas compare them to detect a group that was created twice:
+    ///
+    /// - `founders` has digests (hashes) of the group's initial members.
+    /// - `history_summary` describes a replica's log.
     ///
     /// Equality and hashing ignore these two fields, because replicas with the same membership may differ in them.
     pub formats: Formats,
@@ -139,9 +141,12 @@ impl Membership {
 
     /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
     ///
-    /// `founders` and `history_summary` cannot be appended, because earlier releases reject trailing bytes. Each is instead stored as a
-    /// *note* (`compat/notes.rs`): a dummy member record with the data in its host name. A note has the first member's id, and precedes
-    /// that member's real record. A decoder inserts the records into a map by id, so the real record overwrites the note.
+    /// The two private fields of `formats`, `founders` and `history_summary`, cannot be appended, because earlier releases reject trailing
+    /// bytes. Each is instead stored as a *note* (`compat/notes.rs`), which those releases skip:
+    ///
+    /// 1. A note is a dummy member record, whose host name holds the data.
+    /// 2. The note has the first member's id, and precedes that member's real record.
+    /// 3. A decoder inserts the records into a map by id, so the real record overwrites the note.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         let has_formats = self.formats != Formats::default();
@@ -165,7 +170,7 @@ impl Membership {
             out.put_u32_le(self.formats.group_format);
             put_formats(&mut out, &self.formats.known); // the newest format that each member supports
         }
-        // Each `write` inserts its note, if it has data to store.
+        // Each `write` takes the encoded membership, and returns it with the field's note inserted. An empty field adds no note.
         let encoded = self.formats.founders.write(out.freeze());
         self.formats.history_summary.write(encoded)
     }
@@ -279,8 +284,8 @@ impl Membership {
             .iter()
             .filter(|(_, member)| member.role == MemberRole::Voter)
             .collect();
-        let at = (seed as usize).checked_rem(voters.len())?;
-        voters.get(at).map(|(id, _)| **id)
+        let position = (seed as usize).checked_rem(voters.len())?;
+        voters.get(position).map(|(id, _)| **id)
     }
 }
 

@@ -127,8 +127,8 @@ impl Group {
             return None;
         }
         let next = next.configuration();
-        // A new voter can vote only after it has learned the group's commit index, its *barrier*. A quorum must confirm that index, so
-        // the change must not make every quorum depend on voters that still wait for their barriers.
+        // A new voter can vote only after it has learned the group's commit index, its *barrier*. A quorum must confirm that index.
+        // The group would therefore be stuck if every quorum needed a voter that still waits for its barrier.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -166,6 +166,7 @@ impl Group {
             return true;
         };
         let one_timeout_ago = (leader.ticks).saturating_sub(u64::from(self.limits.election_ticks));
+        // `peers` has the progress of the other members. `join_rounds` has the nodes that have asked to become voters.
         let is_available = |id: NodeId| match (leader.peers.get(&id), leader.join_rounds.get(&id)) {
             _ if id == self.node => true,
             (Some(peer), _) => {
@@ -231,7 +232,7 @@ impl Group {
         if self.configuration.contains(self.node) {
             self.is_witness = self.configuration.witnesses.contains(&self.node);
         }
-        // This can move backwards: a re-added replica may get a snapshot from before its removal, and then applies later changes.
+        // `applied_conf_index` can decrease: a re-added replica may get a snapshot from before its removal, and applies later changes.
         self.applied_conf_index = membership.index;
         self.membership = Arc::new(membership);
         self.format.retry_ticks = 0; // if this node's format is still unrecorded, it may be announced again at once
@@ -262,9 +263,10 @@ impl Group {
             }
         }
         leader.schedule_for_all(Wanted::Entries);
-        // Each group has a preferred leader (`first_candidate`), so that leaders spread evenly over the nodes. A transfer that its
-        // target has requested for that purpose continues only if the target is the preferred leader of the new membership. Any
-        // transfer is cancelled if its target has lost its vote.
+        // A leadership transfer in progress is cancelled in two cases:
+        // - Its target has lost its vote.
+        // - Its target has requested the transfer itself, and is not the preferred leader of the new membership. Each group prefers
+        //   one voter (`first_candidate`), so that leaders spread evenly over the nodes.
         let preferred = self.membership.first_candidate(self.id.0);
         let is_requested_by_target = leader.preferred_transferee.is_some();
         (leader.transferee).take_if(|to| {

@@ -36,8 +36,8 @@ impl Group {
                 if previous_transferee == Some(to) {
                     return; // this transfer is already in progress
                 }
-                // `preferred_transferee` marks a transfer that the transferee itself has requested. The mark of an earlier transfer is
-                // cleared here. For such a request, the caller (`on_leadership_request`) sets it afterwards.
+                // `preferred_transferee` is set only if the transferee itself has requested the transfer. Each new transfer clears the
+                // field. `on_leadership_request`, which handles such a request, sets the field after this function has returned.
                 leader.preferred_transferee = None;
                 self.election.elapsed = 0; // on a leader, this counter also times the transfer
                 if peer.matched == last {

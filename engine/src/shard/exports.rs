@@ -7,23 +7,25 @@
 //!
 //! 1. The group has removed the replica, and there is no proof that a quorum has all its data. The replica applies its whole log,
 //!    is exported, and is deleted.
-//! 2. The replica is in **conflict**: a peer, its **rival**, has a different history of the same group, for example because the
-//!    group was bootstrapped twice. The replica stops until an operator calls `Leave`, the request that this node leave the group.
-//!    It then proceeds as in case 1.
+//! 2. The replica is in **conflict**: a peer, its **rival**, has a different history (log) of the same group, for example because
+//!    the group was bootstrapped twice. The replica stops until an operator asks this node to leave the group (`Leave`). The replica
+//!    then proceeds as in case 1.
 //! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
 //!    It is exported, and then follows its group again.
 //!
-//! The replica's Raft logic (the field `raft`) tracks the cases separately:
+//! The replica's Raft logic (the field `raft`) shows which kind of export is pending. An application that embeds the engine may not
+//! support exports, which changes the outcome:
 //!
-//! | Cases | After the export, the replica | Until then |
-//! |---|---|---|
-//! | 1 and 2 | is deleted | the phase is `Exporting`, and `membership_after_export()` is `Some` |
-//! | 3 | follows its group | `needs_export()` is true |
+//! | Cases | Sign of a pending export | Outcome | Outcome if exports are not supported |
+//! |---|---|---|---|
+//! | 1 and 2 | `Phase::Exporting`, and `membership_after_export()` is `Some` | Deletion | Deletion, once `Leave` is called |
+//! | 3 | `needs_export()` is true | The replica follows its group. | The replica follows its group at once. |
 //!
-//! A `Withdrawal` is the reason why a replica with intact data does not serve. `Withdrawal::Kept` means "kept for an export".
+//! Two names recur in the code:
 //!
-//! An application that embeds the engine may not support exports. The replica then stays until `Leave` is called in cases 1 and 2,
-//! and continues without an export in case 3.
+//! - A `Withdrawal` is the reason why a replica with intact data does not serve. `Withdrawal::Kept` means "kept for an export".
+//! - `reported_membership` is the group's membership according to the peers. The node keeps it after the deletion, as the record of
+//!   the removal.
 
 use bytes::Bytes;
 
@@ -39,8 +41,7 @@ use crate::state_machine::Withdrawal;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// Handles a quorum's confirmation that the group continues without this replica. `reported_membership` is the membership that
-    /// the peers have reported. After the deletion, the node keeps it as the record of the removal.
+    /// Handles a quorum's confirmation that the group continues without this replica (case 1).
     ///
     /// The replica is deleted, but is exported first if it may hold the last copy of a write. A witness (a voter without data) is
     /// never exported.
@@ -76,8 +77,8 @@ impl<P, R> Replica<P, R> {
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
         self.fail_requests_before_export(turn);
-        // An exporting replica applies its uncommitted entries too. That work must wait until the replica's metadata (its
-        // description) durably records that it is exporting. Otherwise:
+        // An exporting replica applies its uncommitted entries too. `write_description` records in the replica's stored metadata that
+        // it is exporting, and the entries must wait until that write is durable. Otherwise:
         // 1. The replica applies those entries, and the node restarts before the export.
         // 2. The replica reports those entries as committed.
         // 3. Its group finds a false conflict, or adopts the false commit index.
@@ -96,8 +97,8 @@ impl<P, R> Replica<P, R> {
     /// 3. The former leader applies its whole log, and reports success for a write that the group does not have.
     pub(super) fn fail_requests_before_export(&mut self, turn: &mut Turn<P, R>) {
         self.fail_requests(turn, &ReadError::Stateless(self.group));
-        // The appended proposals wait in the group's apply state, which an empty one replaces. A replica that is moving to another
-        // shard has no apply state, and repeats this call when it gets that state back.
+        // Proposals that are already in the log wait for their results in the group's `ApplyState`. Attaching an empty `ApplyState`
+        // fails them. A replica that is moving to another shard has no `ApplyState`, and repeats this call when it gets that state back.
         if !self.is_moving() {
             let task = ApplyTask::Attach(self.group, ApplyState::default());
             turn.out.apply.push(task);
@@ -110,6 +111,7 @@ impl<P, R> Replica<P, R> {
         if !self.raft.needs_export() {
             return;
         }
+        // `supervision` is the state that the shard shares with the server.
         let (log, supervision) = (self.raft.log(), &turn.supervision);
         // The state is unusable if it must be restored from a snapshot, or if an entry could not be applied (`is_halted`).
         let has_usable_state = !self.is_witness && !log.needs_snapshot() && !log.is_halted();
@@ -132,13 +134,16 @@ impl<P, R> Replica<P, R> {
             turn.supervision.pending_exports.lock().remove(&self.group);
         }
         if self.failure().is_none() {
-            // The replica is not stopped. It may have restored a snapshot during the export, and could not announce its readiness then.
+            // The replica is not stopped. A snapshot may have been restored during the export, when the replica was not allowed to
+            // announce that it can serve. The announcement is therefore made here.
             self.announce_ready(turn);
         }
     }
 
-    /// Handles `Leave` for a replica that cannot ask its group for removal, because it is in conflict or already awaits its export
-    /// and deletion. Returns false for any other replica.
+    /// Handles `Leave` for a replica that cannot ask its group for removal, and returns whether the call was handled:
+    /// - A replica that a conflict has stopped is listed for its export and deletion (case 2). The result is true.
+    /// - A replica that already awaits its export and deletion needs no further action. The result is true.
+    /// - Any other replica must leave in the normal way. The result is false.
     pub(super) fn try_leave_by_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
             // A rival alone is not enough: the conflict must also have stopped the replica.
@@ -159,8 +164,11 @@ impl<P, R> Replica<P, R> {
     /// Checks for three situations, and handles the first that applies:
     /// - The replica awaits its export and deletion. If the node supports no exports, a waiting `Leave` call deletes the replica.
     /// - The replica is in conflict. It stops serving.
-    /// - The conflict has ended, but the replica is *uncounted* or is rejoining its group. That becomes its reason for not serving.
-    ///   A replica is uncounted if its group knows the node by an earlier disk, and so does not count the replica as a member.
+    /// - A conflict has ended, but the replica still may not serve: it is *uncounted*, or is rejoining its group. The new reason
+    ///   replaces `Withdrawal::Conflict`.
+    ///
+    /// A replica is uncounted if its node's disk was wiped after the group had recorded that disk's id. The group then does not count
+    /// the replica as a member.
     pub(super) fn handle_conflict_or_waiting_leave(&mut self, turn: &mut Turn<P, R>) {
         if let Some(reported_membership) = self.raft.membership_after_export() {
             let is_leaving =
@@ -180,7 +188,7 @@ impl<P, R> Replica<P, R> {
     /// Stops serving because of a conflict. If the replica has no client data and the node is configured to rejoin automatically,
     /// the node deletes the replica, and joins the rival's history with a new one.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
-        // A conflict that results from this node's wiped disk is reported by that cause.
+        // If this node's wiped disk has caused the conflict, the operator is told about the disk instead of the conflict.
         let reason = if self.raft.rivals_show_disk_was_wiped() {
             Withdrawal::Uncounted
         } else {
@@ -216,7 +224,7 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Reports that the export of `group` is written. The replica then follows its group again (case 3), or is deleted (cases 1
-    /// and 2). Despite the name, only those two cases discard it. The call has no effect on a replica that does not wait for an export.
+    /// and 2). The call has no effect on a replica that does not wait for an export.
     #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
         self.with_replica(group, |replica, turn| {

@@ -43,9 +43,9 @@ pub(super) struct Replica<P, R> {
     pub(super) raft: Group,
     /// Proposals whose log index is not known yet, in the order of their request numbers.
     pub(super) proposals: SmallQueue<Proposal<P>>,
-    /// Proposals that are delayed in favour of other groups ([`super::pacing`]).
+    /// Proposals that are delayed so that this group does not slow down the others. Such delaying is called [`super::pacing`].
     pub(super) held_proposals: Option<Box<HeldProposals>>,
-    /// The tick in which a pause in pacing ends. No proposal is delayed during the pause.
+    /// Pacing is switched off until this tick, so no proposal is delayed before it.
     pub(super) pacing_resumes_at: u64,
     /// A log write that is not durable yet, and for which the replica polls instead of being notified ([`super::durability`]).
     pub(super) polled_write: Option<PolledWrite>,
@@ -57,8 +57,8 @@ pub(super) struct Replica<P, R> {
     pub(super) reads_awaiting_apply: Vec<(Index, WaitingRead<R>)>,
     /// Reads that are not part of a read index request yet.
     pub(super) new_reads: Vec<WaitingRead<R>>,
-    /// The last committed index that the core has handed out for the apply stage. During a membership change, the entries up to it
-    /// may still be held back from that stage.
+    /// The index of the last committed entry that the core has returned for applying. The entry may not have reached the apply stage
+    /// yet, because a membership change holds entries back.
     pub(super) submitted_index: Index,
     /// The state of a membership change, a repair of the state machine, or a move to another shard. `None` if none is in progress.
     pub(super) transitions: Option<Box<Transitions<P>>>,
@@ -69,7 +69,7 @@ pub(super) struct Replica<P, R> {
     pub(super) reservation: SnapshotReservation,
     /// This replica's share of [`Turn::uncommitted_bytes`], as last counted.
     pub(super) uncommitted_bytes: usize,
-    /// This replica's bytes in the apply stage, as last counted.
+    /// The size of this replica's entries that wait in the apply stage, as last counted.
     pub(super) applying_bytes: usize,
     /// The size of this replica's cached log entries.
     pub(super) cache_usage: CacheUsage,
@@ -123,7 +123,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's main phase, which determines what it may do. If the replica is in several phases at once, this is the first.
+    /// The replica's main phase, which determines what it may do. A replica can be in several phases at once. The main one is the
+    /// first that `phases` returns, or `Member` if there is none.
     pub(super) fn phase(&self) -> Phase {
         self.phases().next().unwrap_or(Phase::Member)
     }
@@ -225,8 +226,10 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Distributes the core's effects at the end of the turn. Log writes go into `writes`, work that must wait until they are durable
-    /// goes into `batch`, and all other effects go into `turn`.
+    /// Takes the core's effects at the end of the turn, and distributes them:
+    /// - `writes` gets the log writes.
+    /// - `batch` gets the work that must wait until those writes are durable.
+    /// - `turn` gets all other effects.
     pub(super) fn collect_effects(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -310,8 +313,8 @@ impl<P, R> Replica<P, R> {
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
-        // A change without a log index is wrapped as an `AppendedChange`, so that its caller also gets the response "unknown outcome".
-        // `Term::ZERO` is a placeholder, because that response does not use the term.
+        // The caller of each membership change gets the response "unknown outcome", which `AppendedChange::into_response` builds.
+        // A change that has no log index yet (`proposed`) is converted to that type first. The response does not use its term.
         let proposed = proposed
             .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();
@@ -346,7 +349,8 @@ impl<P, R> Replica<P, R> {
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
         let is_moving = self.is_moving();
-        // The core does no I/O, so it gets stored entries and snapshots through `source`.
+        // The core does no I/O, so it gets stored entries and snapshots through `source`. `fetches` are the reads from the disk.
+        // `rewrites` counts the log's truncations and installed snapshots, which make the result of an earlier read stale.
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),
@@ -354,8 +358,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // This call acts only while the replica's log conflicts with a peer's, as after a second bootstrap. The replica may then be
-        // deleted only if `has_no_client_data` is true for every command in its log.
+        // A replica's log can conflict with a peer's, for example after the group was bootstrapped twice. Such a replica may be deleted
+        // only if no command in its log holds client data, which this call checks. Without a conflict, the call does nothing.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -365,8 +369,8 @@ impl<P, R> Replica<P, R> {
             .take_effects_buffer(&mut source)
             .unwrap_or_default();
         // The core reports its bytes in the apply stage, and whether more committed entries are ready to follow.
-        let (applying_bytes, has_more) = self.raft.apply_backlog();
-        let waits_for_budget = has_more && !has_capacity;
+        let (applying_bytes, has_more_to_apply) = self.raft.apply_backlog();
+        let waits_for_budget = has_more_to_apply && !has_capacity;
         (turn.apply_budget).update_usage(
             self.group,
             &mut self.applying_bytes,
@@ -411,8 +415,9 @@ impl<P, R> Replica<P, R> {
             && turn.supervision.has_control_plane()
             && self.raft.is_excluded_by_recovery()
         {
-            // After a loss of quorum, an operator has continued the group without this replica, which makes it an *outcast*. It stops,
-            // and stays until the control plane has exported its data. A node without a control plane treats it like any other removal.
+            // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. An outcast stops, and
+            // stays until the control plane (the layer that manages the node's groups) has exported its data. Without a control plane,
+            // the next branch handles an outcast like any other removed replica.
             self.stop_as_outcast(turn);
         } else if let Some(membership) = membership_after_removal {
             self.delete_or_keep_for_export(turn, *membership);

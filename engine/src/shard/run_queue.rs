@@ -126,8 +126,9 @@ impl<P, R> Shard<P, R> {
         let ranges_by_group = queue
             .ranges
             .chunk_by(|left, right| left.group == right.group);
-        // Two more iterators run ahead of the loop, for prefetching. `groups_to_look_up` skips three groups, because
-        // `Replicas::prefetch` looks up the next three itself.
+        // Two copies of that iterator serve only for prefetching:
+        // - `groups_to_look_up` runs ahead of the loop, for part 1 below. It skips three groups, because part 2 looks up the next three.
+        // - `later_groups` yields the groups after the current one, for part 2.
         let mut later_groups = ranges_by_group.clone();
         let mut groups_to_look_up = ranges_by_group
             .clone()
@@ -145,7 +146,8 @@ impl<P, R> Shard<P, R> {
             later_groups.next(); // skips the current group
             self.groups
                 .prefetch(later_groups.clone().map(|ranges| ranges[0].group));
-            // 3. The steps of later ranges, and their messages. Each range of this group prefetches the first step of a range ahead.
+            // 3. The steps of later ranges, and their messages. This part runs once for each range of the current group.
+            //    `step_ahead(n)` is the first step of the range that comes `n` places later.
             for _ in ranges {
                 let step_ahead = |distance: usize| {
                     queue

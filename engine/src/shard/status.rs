@@ -50,8 +50,8 @@ pub struct GroupStatus {
     /// The reason why the replica does not serve, if its data in the state machine or in the log is unusable. The node tries to
     /// repair the replica automatically.
     pub failure: Option<GroupError>,
-    /// The positions of the replica's membership and last entry. An operator who recovers a group from a loss of quorum copies this
-    /// value into the request. The request is refused if the replica has changed since the operator saw this status.
+    /// The index of the replica's membership, and the index and term of its last entry. An operator who recovers a group from a loss
+    /// of quorum copies this value into the request. The request is refused if the replica has changed since the operator saw this status.
     pub seen: RecoveryBasis,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
@@ -81,7 +81,7 @@ pub struct GroupSummary {
     pub group: GroupId,
     /// The leader, if the replica knows one.
     pub leader: Option<NodeId>,
-    /// Whether a majority of the voters is reachable.
+    /// Whether a majority of the voters is reachable. In a joint configuration, only the incoming voters are counted.
     pub has_quorum: bool,
     /// Whether all members are reachable.
     pub is_complete: bool,

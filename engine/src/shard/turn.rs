@@ -55,8 +55,8 @@ pub(super) struct Turn<P, R> {
     pub now: Moment,
     /// The log's capacity for new entries (`Free`, `Busy` or `Full`) at the start of the turn.
     pub log_space: Room,
-    /// Whether `uncommitted_bytes` had reached this shard's part of the setting `queue_bytes` at the start of the turn. The shard's
-    /// leaders then refuse proposals.
+    /// Whether `uncommitted_bytes` was at its limit at the start of the turn. The shard's leaders then refuse proposals. The limit is
+    /// the setting `queue_bytes`, divided by the number of shards.
     pub is_over_uncommitted_budget: bool,
     /// Tracks whether the log is *shared*: several groups have written to it recently. A leader then delays the proposals of a busy
     /// group, so that this group does not crowd out the others.
@@ -128,7 +128,7 @@ impl<P, R> Turn<P, R> {
         seed: u64,
     ) -> Self {
         Self {
-            // A shard applies only durable entries. The other rule needs a blocking log write first, and a shard never blocks.
+            // A shard applies only durable entries. `ApplyRule::WithWrite` would make it wait for a log write, and a shard never blocks.
             limits: Arc::new(Limits {
                 apply_rule: ApplyRule::Durable,
                 ..config.limits

@@ -86,7 +86,7 @@ impl ClaimRecord {
 pub(super) struct Totals {
     /// The bytes of all claims that are not written yet.
     pub unwritten_bytes: u64,
-    /// The written bytes of loans.
+    /// The bytes that loans have written. Revoking the loans would free them.
     pub lent_bytes: u64,
     /// The number of large loans, which exceeded 1/32 of the reserve when they were granted. Large loans are limited by their number,
     /// and small ones by their total size.
@@ -104,7 +104,7 @@ impl Totals {
         self.combine(record, u64::wrapping_sub);
     }
 
-    /// Applies `operation` to each total and the claim's share of it.
+    /// Sets each total to `operation(total, share)`, where `share` is what this claim contributes to that total.
     fn combine(&mut self, record: &ClaimRecord, operation: fn(u64, u64) -> u64) {
         self.unwritten_bytes = operation(self.unwritten_bytes, record.unwritten_bytes);
         let Some(loan) = record.loan else {

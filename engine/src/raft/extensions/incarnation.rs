@@ -10,6 +10,8 @@
 //! leader records the incarnation of each member with a configuration change. From then on, each replica counts only that
 //! incarnation's responses, and votes only for that incarnation. Incarnation 0 means that a node has none, and disables the checks.
 //!
+//! A replica is **uncounted** if its group has recorded another incarnation of its node. Its votes and acknowledgements do not count.
+//!
 //! A replica that has not applied the record yet still accepts a wiped node as the original member. `docs/internals/membership.md`
 //! lists the cases of this known gap.
 //!
@@ -23,22 +25,21 @@
 //! - The node is a candidate that has applied a newer configuration, and thus has the more recent record.
 //!
 //! A leader's match index for a wiped node may be outdated too, because it counts the entries that the old incarnation has
-//! acknowledged. A replica therefore does not fully trust the commit index in a heartbeat until its own incarnation is recorded
-//! (`Group::heartbeat_commit_limit`).
+//! acknowledged. The commit index in a heartbeat relies on that match index. Until a replica's own incarnation is recorded, the
+//! replica therefore commits only entries that an append of this leader has matched (`Group::heartbeat_commit_limit`).
 //!
 //! # How a wiped node returns
 //!
-//! A replica is **uncounted** if its group has recorded another incarnation of its node. Its votes and acknowledgements do not
-//! count. It recovers without an operator:
+//! An uncounted replica recovers without an operator:
 //!
 //! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
-//! 2. The member responds with a `RemovalNotice`, which has the member's membership. That membership still lists the node id, but with
-//!    the other incarnation, so the notice tells the replica that it is not the member.
+//! 2. The member responds with a `RemovalNotice`, which *reports* the group's membership as that member has applied it. The reported
+//!    membership lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
 //! 3. The replica checks that the notice is current ([`super::removal`]), and that the two logs have not diverged. It then stops
-//!    voting and campaigning. A replica of an earlier release ignores the notice, because that membership still lists its node id.
+//!    voting and campaigning. A replica of an earlier release ignores the notice, because its node id is still listed there.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
-//! 5. The leader removes the old incarnation, and adds the new one. The old one may still be running, so the leader first waits
-//!    until the old one has been silent for an election timeout, and the new one has repeated its join request ([`super::joining`]).
+//! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
+//!    first waits for two things: an election timeout without a message from it, and a repeated join request ([`super::joining`]).
 
 use std::collections::BTreeMap;
 
@@ -108,9 +109,10 @@ impl Group {
                 }
                 return true;
             }
-            // A leader's messages are exempt, unless the leader is uncounted. They are exempt even then if this replica's record may be
-            // outdated: the leader's term is later than that of the last applied configuration change, at `membership.index`. If the
-            // log no longer has that entry, its term is `None`, and any leader's term counts as later.
+            // A leader's messages are exempt in two cases:
+            // - The leader is not uncounted.
+            // - This replica's record may be outdated, because the leader's term is later than the term of the last applied configuration
+            //   change (at `membership.index`). If the log no longer has that entry, its term is `None`, and any term counts as later.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
@@ -304,7 +306,8 @@ impl Group {
     /// until that is safe.
     ///
     /// A replica that may have data waits for the notices of a quorum. One notice is not enough, because its sender may lack that
-    /// data. A quarantined replica may have data even with an empty log, because it may have lost only the log.
+    /// data. A replica may have data if its log has entries, or if it is *quarantined*: it may have lost
+    /// log entries to a corrupt or rolled-back disk, but kept its state machine's data.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
         let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
@@ -319,16 +322,17 @@ impl Group {
         let Some(local_member) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // The node normally rejoins at the address that the group has reported. The exception is a wiped node that was bootstrapped
-        // again with an updated member list, which has the node's current address. A list counts as updated if it differs from the
-        // group's initial one (its founders). A copy of the initial list proves nothing, because the node may have moved since.
+        // The node normally rejoins at the address that the group has reported. A wiped node that was bootstrapped again also has an
+        // address in the member list of that bootstrap:
+        // - If the list differs from the group's initial members (its founders), it was updated, and its address is used.
+        // - If the list is a copy of the initial one, its address is not used, because the node may have moved since.
         let is_from_bootstrap = self.membership.index == Index::ZERO;
         if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
             member.address = local_member.address.clone();
         }
-        // A node that joins as a voter starts as a learner. If the group has no announcement of that learner's command format
-        // (`formats.rs`), the node has lost its disk in the middle of the join. It rejoins as a voter if its own membership lists it
-        // as one.
+        // A node that joins as a voter starts as a learner, and announces its command format during the join (`formats.rs`). A learner
+        // without that announcement has therefore lost its disk in the middle of a join. Such a node rejoins as a voter if its own
+        // membership lists it as one.
         let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
         let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
         if missed_promotion && local_member.role == MemberRole::Voter {
