@@ -5,6 +5,15 @@
 //! The caller does that work, so a shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
 //! memory are read by another thread ([`Fetch`]). A test can therefore run a shard without any threads.
 //!
+//! A turn has these phases:
+//!
+//! 1. `on_input` handles each input. Passing an input to one replica is a **step**. Most steps wait in the **run queue**, so that
+//!    each replica's steps run together.
+//! 2. `collect_effects` runs the queued steps, and collects the output (the **effects**) of each replica that may have some. Such a
+//!    replica is **dirty**.
+//! 3. `submit_batch` returns all log writes of the turn as one **batch**, whose sequence number is its **ticket**. The work that
+//!    depends on those writes waits until a later turn learns that the batch is durable (`on_durable`).
+//!
 //! Committed entries go to the [apply stage](crate::apply), which runs the application's state machine.
 
 mod apply_budget;
@@ -96,7 +105,7 @@ pub struct Loaded {
     pub is_renewed: bool,
 }
 
-/// The work that waits until a *batch*, the log writes of one turn, is durable.
+/// The work that waits until a batch is durable.
 #[derive(Default)]
 struct BatchInFlight {
     /// The batch's sequence number, by which the log reports it as durable.
@@ -124,7 +133,7 @@ struct BatchInFlight {
 pub struct Shard<P, R> {
     id: u32,
     groups: Replicas<P, R>,
-    /// The *run queue*. Passing an input to one replica is a *step*. Most steps wait here, so that each replica's steps run together.
+    /// The run queue.
     queue: RunQueue<P, R>,
     /// The context that all replicas share. Despite its name, it lives as long as the shard. Its field `out` collects the work that the
     /// current turn returns.
@@ -147,10 +156,10 @@ pub struct Shard<P, R> {
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
-    /// The writes, as `(group, write number)`, that the next turn reports as durable. They were empty, and their turn had no batch that
-    /// they could wait for.
+    /// The empty writes of cores, as `(group, write number)`, that the next turn reports as durable. An empty write only waits for
+    /// earlier batches, and none was in flight.
     writes_without_batch: Vec<(GroupId, u64)>,
-    /// The snapshots that the next turn restores, because their turn had no batch that they could wait for.
+    /// The snapshots that the next turn restores. They too would wait for earlier batches, and none was in flight.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The move of a group to another shard, if one is in progress.
     moving: Option<PendingMove<P, R>>,
@@ -216,8 +225,8 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A replica whose disk may have lost votes or entries is *quarantined*. It must ask to leave its group and to join again
-            // (a *rejoin*). No new request is needed if `insert` has already resumed a rejoin that the restart interrupted.
+            // A replica whose disk may have lost votes or entries is *quarantined*. It must *rejoin*: leave its group, and join again
+            // with its former role and address. `rejoins_as` is set if `insert` has already resumed an interrupted rejoin.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
@@ -237,6 +246,7 @@ impl<P, R> Shard<P, R> {
         } = loaded;
         let turn = &mut self.turn;
         let (group, node) = (stored.group, turn.config.node);
+        // Each group has a preferred leader (`first_candidate`), which campaigns before the other replicas.
         let campaigns_first = description.membership.first_candidate(group.0) == Some(node);
         // The seed includes the node's id, because two replicas of a group in one process must not draw the same request numbers.
         let seed = turn.next_request_number() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
@@ -262,7 +272,7 @@ impl<P, R> Shard<P, R> {
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
         // The restart may have interrupted two activities, which the stored metadata records:
-        // - A *rejoin*, in which the node joins its group again after a loss of data. `rejoins_as` is the role and address to request.
+        // - A rejoin after a loss of data. `rejoins_as` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.
         let rejoins_as = Description::rejoins_as(&stored.meta);
         if Description::is_exporting(&stored.meta) {
@@ -292,21 +302,21 @@ impl<P, R> Shard<P, R> {
         for (group, snapshot) in std::mem::take(&mut self.installs_without_batch) {
             self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
         }
-        self.reconfigure_groups();
+        self.reconfigure_groups(); // puts into effect the membership changes that the previous turn found committed
         for input in inbox {
             self.route_input(input);
         }
-        self.resume_applying();
+        self.resume_applying(); // resumes the groups that have waited for room in the apply stage
         self.collect_effects();
         self.turn.out.wants_turn |= self.can_resume_applying();
         self.evict_entries();
         self.advance_move();
         // `advance_move` may have cancelled a move, which puts the group's waiting inputs into the run queue.
         self.run_steps();
-        // A replica is *dirty* if it may have output (*effects*) to collect. This turn's collection is over, so it needs another turn.
+        // This turn's effects are already collected, so a replica that is dirty now needs another turn.
         self.turn.out.wants_turn |= !self.turn.dirty.is_empty();
         self.turn.out.fetches = self.turn.fetches.take_startable();
-        self.turn.out.visits = self.groups.take_lookup_count();
+        self.turn.out.visits = self.groups.take_lookup_count(); // a measure of the turn's cost
         std::mem::take(&mut self.turn.out)
     }
 
@@ -327,7 +337,7 @@ impl<P, R> Shard<P, R> {
         })
     }
 
-    /// Sets the state that all shards of the node share with the server, which manages their replicas.
+    /// Sets the state that all shards of the node share with the server, the layer above the engine that manages their replicas.
     #[doc(hidden)]
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {
         self.turn.supervision = supervision;
@@ -411,6 +421,7 @@ impl<P, R> Shard<P, R> {
                 self.step(group, Input::TransferLeadership(to));
             }
             ShardInput::Move(group, to) => self.on_move(group, to),
+            // Moves a group that causes about `target_permille` thousandths of this shard's load to shard `to`.
             ShardInput::Relieve(to, target_permille) => {
                 self.move_group_by_load(to, target_permille);
             }
@@ -438,8 +449,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // To balance the leaders, this node offers some of its leaderships to other nodes. Leaderships that `node` has transferred here
-        // unasked are excluded from those offers. The exclusion ends now, because `node` may be restarting.
+        // A node that leads too many groups offers some of them to other nodes. It does not offer a group whose former leader has
+        // handed it over unasked. That exception ends for the groups from `node`, because `node` may be restarting.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {

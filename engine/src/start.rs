@@ -184,8 +184,7 @@ pub fn load<M: StateMachine>(
         // The log has all entries, so the state can be rebuilt from an empty one.
         tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?;
     }
-    // `covered` is the newest snapshot at or below the applied index. `newer` is the same snapshot, but only if its membership is newer
-    // than the description's.
+    // The newest snapshot at or below the applied index supplies the membership, if the description has an older one.
     let covered = usable.iter().rev().find(|s| s.index <= applied);
     let described_index = description.membership.index;
     let newer = covered.filter(|snapshot| snapshot.membership.index > described_index);

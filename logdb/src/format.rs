@@ -110,8 +110,8 @@ impl Header {
         HEADER_BYTES as u64 + u64::from(self.bodies_bytes) + u64::from(self.items_bytes)
     }
 
-    /// Decodes the header at the start of `bytes` only if it is valid for another segment of this log than `generation.segment`. Such a
-    /// header is left from an earlier use of the file, or the disk has written it to the wrong place.
+    /// Decodes a *misplaced* header at the start of `bytes`: one that is valid for this log, but names a segment other than
+    /// `generation.segment`. Such a header is left from an earlier use of the file, or the disk has written it to the wrong place.
     pub(crate) fn decode_misplaced(bytes: &[u8], generation: Generation) -> Option<Self> {
         let segment = SegmentId(Fields(bytes.get(SEGMENT_AT..HEADER_BYTES)?).u64()?);
         let claimed = Generation {

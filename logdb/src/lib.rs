@@ -135,6 +135,7 @@ use writer::Shared;
 
 /// The log of a node. Dropping it has the effect of [`LogDb::close`].
 pub struct LogDb {
+    /// The state that appends, reads and the log's threads share.
     shared: Arc<Shared>,
     /// Lets a caller of [`LogDb::append_durable`] write its own batch. `None` after [`LogDb::open_on`], whose caller
     /// owns the writer.
@@ -143,7 +144,7 @@ pub struct LogDb {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// The directory's lock, which [`LogDb::close`] releases after the last write. Each live memory map holds it too.
     lock: Mutex<Option<Arc<DirectoryLock>>>,
-    /// The segments that recovery skipped after a crash, because they have index files. A third thread, `log-scrub`, verifies them.
+    /// The segments that recovery skipped after a crash, because they have index files. The thread `log-scrub` verifies them.
     unverified: Vec<SegmentId>,
 }
 
@@ -167,8 +168,8 @@ impl LogDb {
         options.validate()?;
         let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
         let (dir, identity) = (options.dir.clone(), options.identity);
-        // The incarnation is a random id by which peers recognize this directory. An empty log gets a new one instead of the stored
-        // one, because the log may have lost votes that were cast under the stored id.
+        // The incarnation is a random id by which peers recognize this directory. If the directory has a stored id but its log is
+        // empty, the log may have lost votes that were cast under that id. The directory then gets a new id.
         let incarnation_if_empty = |incarnation| match origin {
             IncarnationOrigin::Generated => Ok(incarnation),
             IncarnationOrigin::Stored => directory::renew(&dir, identity),
@@ -397,7 +398,12 @@ struct Recovered {
     unverified: Vec<SegmentId>,
 }
 
-/// Prepares a scanned directory for writes: zeroes the torn tail, and selects the active segment and the files to use next.
+/// Prepares a scanned directory for writes. `scan.table` lists the segments that the log needs, and the last one is the active one.
+///
+/// 1. Deletes leftover files, and finds the spares.
+/// 2. Zeroes the torn tail of the active segment, and reopens that segment for writes. A new log gets its first segment instead.
+/// 3. Schedules the missing index files, and lists the segments that still need verification.
+/// 4. Passes the segments that the log no longer needs to the pool of files.
 fn make_writable(
     mut scan: Scan,
     disk: Arc<dyn Disk>,
@@ -439,7 +445,9 @@ fn make_writable(
             .map_err(Error::io("syncing the log directory"))?;
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
-    // The last indexed segment is the active one. After a crash, its index file is on disk only in this case:
+    // `indexed_segments` holds the contents of each segment's index file. Recovery has either loaded them from that file
+    // (`is_on_disk`), or built them by reading the segment. The last element is for the active segment. After a crash, its index file
+    // was on disk only in this case:
     // 1. The segment became full, and its index file was written.
     // 2. The node crashed before the next segment had a valid batch.
     // 3. Recovery has read the index file instead of the full segment, and has made that segment active again.
@@ -477,6 +485,7 @@ fn make_writable(
         reserve.retire(id, bytes, Reuse::Allowed);
     }
     let mut state = State::new(scan.index, scan.table, scan.last_sequence, scan.oldest);
+    // Only a later batch header proves that a batch was durable. If the last batch lacks that proof, an empty batch must follow it.
     state.is_tail_unproven = scan.is_tail_unproven;
     Ok(Recovered {
         state,
@@ -601,8 +610,10 @@ impl Log for LogDb {
         }
     }
 
-    /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk. The "reserve" in this
-    /// method's name is the free disk space that ordinary entries must leave, not the pool of files in `shared.reserve`.
+    /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk.
+    ///
+    /// "Reserve" has two meanings here. In the method's name, it is the disk space that ordinary entries must leave free.
+    /// `shared.reserve` is the pool of segment files, which also tracks the free space.
     fn has_reserve(&self) -> bool {
         self.shared.reserve.has_space_for(Priority::Control)
     }

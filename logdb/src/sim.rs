@@ -29,7 +29,7 @@ use crate::disk::{Disk, DiskFile, Writes};
 
 const SECTOR: usize = 512;
 
-// The outcomes that a crash draws for an unsynced sector. With the third one, the sector keeps its old content.
+// The outcomes that a crash draws for an unsynced sector. Outcome 2 has no constant: the sector keeps its old content.
 const SURVIVES: i32 = 0;
 const BECOMES_GARBAGE: i32 = 1;
 const OUTCOME_COUNT: i32 = 3;

@@ -149,6 +149,7 @@ impl State {
         let mut packed = packed.into_iter();
         for (nth, write) in writes.iter().enumerate() {
             self.index.prefetch(writes, nth);
+            // The write's stored size, which is that of its compressed blocks if compression is on.
             let bytes = match packed.as_slice().get(..write.blocks.len()) {
                 Some(packed) => packed.iter().map(|p| p.bytes.len()).sum::<usize>(),
                 None => write.blocks.iter().map(|b| b.bytes().len()).sum(),

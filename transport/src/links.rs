@@ -9,12 +9,12 @@
 //! |---|---|---|
 //! | The membership of one of this node's groups lists it: a *named* address. | The link | [`Links::name`] |
 //! | The peer's introduction: an *introduced* address, which is dropped after one failure. | The link | `Links::introduce` |
-//! | The cluster's registry of nodes, or the last handshake with a registered node. | The node's *address book* | Other modules |
+//! | The cluster's registry of nodes, or the last handshake with a peer that it lists. | This node's *address book* | Other modules |
 //!
 //! The dial task runs only while the link itself stores an address. The address book starts no task, but each dial tries the book's
 //! addresses before the link's.
 //!
-//! A peer may also dial this node while its link stores no address. `Config::unnamed_peers` limits the number of such links.
+//! A peer may also dial this node before this node has an address for it. Its link then has a connection, but no address.
 //!
 //! A peer that has left all groups is not dialled again. An existing connection stays until it ends, because the peer may still
 //! have to learn that it was removed.
@@ -227,8 +227,7 @@ impl Links {
     /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned it.
     ///
     /// # Errors
-    /// The peer has no link yet, and the number of links without an address has reached `Config::unnamed_peers`. Despite its name,
-    /// that limit does not count a link with an introduced address. `Config::introduced_peers` limits those.
+    /// The peer has no link yet, and `Config::unnamed_peers` links already have neither a named nor an introduced address.
     pub async fn serve(
         &self,
         node: NodeId,
@@ -284,9 +283,10 @@ async fn dial_forever(link: &Link) {
         match handshake::connect_for_messages(common, link.node, &address).await {
             Ok((stream, peer)) => {
                 backoff.reset();
-                // For a registered peer, the dial has tried the address book first, and the book has stored the address that responded.
-                // If that is not `address`, the link must not record that `address` works. Only `Dialled` records a success,
-                // so the book's address is passed as `Told`, although this node has dialled.
+                // The dial tries the address book before `address`, so the peer may have responded at another address. In that case,
+                // the book now lists the other address first.
+                // - `Reached::Dialled` makes the link record that its own `address` works.
+                // - `Reached::Told` passes an address from outside the link, and leaves the link's addresses unchanged.
                 let book_address = common.admission.book.best(link.node);
                 let other_address = book_address.filter(|in_book| *in_book != address);
                 let reached = other_address.map_or(Reached::Dialled(address), Reached::Told);

@@ -107,8 +107,8 @@ impl<M: StateMachine> Host<M> {
         let mut still_led: BTreeMap<GroupId, Transfer> = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
         let mut polls_in_attempt = 0;
-        // An empty list makes `status` scan all groups. Only the first and the final polls do that, because scanning ten thousand
-        // groups 50 times a second is too expensive.
+        // An empty list makes `status` return all groups, which is a *full scan*. Only the first and the final polls do that, because
+        // scanning ten thousand groups 50 times a second is too expensive. The other polls cover the groups that this node still leads.
         let mut groups_to_poll = Vec::new();
         let mut has_waited_for_heartbeats = false;
         let unreachable = Transfer::Impossible(NO_REACHABLE_VOTER);

@@ -7,6 +7,7 @@
 //! cites Ongaro's dissertation. An **append** is an `AppendEntries` message.
 //!
 //! A configuration change takes effect when it is applied. From its append until then, it is **pending**.
+//! `pending_configuration` returns the index of that change, and the configuration that will result (`next`).
 //!
 //! These extensions of Raft appear in this file:
 //!
@@ -64,7 +65,7 @@ pub struct Leader {
     pub(super) survivors: Option<BTreeSet<NodeId>>,
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// The transferee, if it has requested the transfer itself: as the group's preferred leader, or after an offer (`offered_to`).
+    /// A copy of `transferee` if that node has requested the transfer itself, as the preferred leader or after an offer (`offered_to`).
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
@@ -91,7 +92,8 @@ pub struct Leader {
     last_at_heartbeat: Index,
     /// The consecutive ticks for which appends have replaced heartbeats.
     skipped_heartbeat_ticks: u32,
-    /// The index and size of each unapplied proposal. Their total size is limited, so each proposal reserves its bytes first.
+    /// The index and size of each unapplied proposal. Their total size is limited. A proposal therefore reserves its bytes before it
+    /// is appended (`reserve_bytes`), and the reservation gets its index afterwards (`assign_reservation`).
     reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.
     reserved_bytes: usize,
@@ -151,11 +153,12 @@ impl Leader {
         }
     }
 
-    /// Returns whether the heartbeats that are due can be skipped, because all peers were sent new entries since they were last due.
+    /// Returns whether appends can replace the heartbeats that are due. `last` is the log's last index. All of these must hold:
     ///
-    /// Appends replace heartbeats for at most a quarter of an election timeout: an append may queue behind other data, and its
-    /// response waits for a disk. Pending reads and read leases need heartbeat responses, so heartbeats are skipped only in
-    /// `ReadMode::Index`, and only while no read waits. `last` is the log's last index.
+    /// - The log has grown since heartbeats were last due, and each peer was sent all of it.
+    /// - Heartbeats are skipped for at most a quarter of an election timeout. An append is a slower sign of life: it may queue behind
+    ///   other data, and its response waits for a disk.
+    /// - No read waits, and reads use no lease (`ReadMode::Index`). Waiting reads and leases both need heartbeat responses.
     fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
         // The count restarts from zero unless these heartbeats are skipped too.
@@ -182,7 +185,7 @@ impl Leader {
         }
     }
 
-    /// Schedules an append for every peer. `wanted` says whether it is sent even if the peer lacks no entries.
+    /// Schedules an append for every peer. With `Wanted::Append`, even a peer that has all entries is sent one.
     pub(super) fn schedule_for_all(&mut self, wanted: Wanted) {
         for (_, peer) in &mut self.peers {
             peer.schedule(wanted);
@@ -213,7 +216,7 @@ impl Group {
         peers.remove(&self.node);
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
-            // The change that added the peer is unknown, so the index of the current membership serves as its upper bound.
+            // `added_by` is an upper bound for the index of the change that added the peer. The current membership's index is one.
             progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
         }
         let mut leader = Leader {
@@ -248,8 +251,9 @@ impl Group {
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
-        self.election.campaigns_first = false; // a preferred leader's head start in a new group ends once it has led
-        self.clear_transfer_record(); // an earlier transfer no longer keeps this replica from requesting the leadership
+        self.election.campaigns_first = false; // a preferred leader campaigns before the others only until it has led once
+        // A preferred leader that has given the leadership away does not ask for it back. That restriction ends with this election.
+        self.clear_transfer_record();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
     }
@@ -263,24 +267,25 @@ impl Group {
         }
     }
 
-    /// Finds the pending configuration changes among the entries from before a restart, if this replica needs to know them.
+    /// Scans the log for pending configuration changes after a restart. `source` reads the entries from the disk.
     ///
-    /// These replicas need the scan:
+    /// A restarted replica does not know which of its unapplied entries are configuration changes. Only these replicas run the scan:
     ///
     /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
     /// - A replica that a peer has notified of its removal.
-    /// - A replica that cannot apply entries, but may lead temporarily ([`super::extensions::refill`]).
-    /// - A replica without the state machine's data, before it acknowledges uncommitted entries. One of those entries may remove the
-    ///   last voter that has the data.
-    /// - A voter that may have to issue a *barrier*, a committed index that a joining replica needs before it can vote
-    ///   ([`super::extensions::barrier`]). The leader normally issues it. Without a leader, a voter that is in every quorum does.
+    /// - A replica whose state machine cannot apply entries, but which may have to lead for a while ([`super::extensions::refill`]).
+    /// - A witness, or a replica that has lost its data, before it acknowledges uncommitted entries. One of those entries may remove
+    ///   the last voter that has the data.
+    /// - A voter that may have to issue a *barrier* ([`super::extensions::barrier`]). A new replica has an empty log, so it asks for
+    ///   a committed index, the barrier, and votes only for candidates that have reached it.
     pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // A voter also issues barriers if its leader has lost its vote (is demoted). Such a leader may be unable to get a barrier
-        // confirmed, because the quorum for that may have to include the joining replica.
+        // The leader normally issues a barrier, after a quorum without the new replica has confirmed it. A voter that is in every
+        // quorum needs no confirmation. It steps in if there is no leader, or if the leader is *demoted* (is no longer a voter).
+        // A demoted leader may have no quorum without the new replica.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);
@@ -294,7 +299,7 @@ impl Group {
             || may_lead_without_state
             || self.must_scan_before_acknowledging()
             || may_issue_barrier;
-        // The scan reads all unapplied entries, so the last entry that cannot be read from the disk (`unreadable`) must be applied.
+        // The scan reads all unapplied entries, so they must all be readable. `unreadable` is the last index whose read has failed.
         let can_scan = self.log.unreadable() <= self.log.applied();
         if !is_needed || !can_scan {
             return;
@@ -369,9 +374,9 @@ impl Group {
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
     ///
-    /// That ends once enough lost members are removed for the survivors to form a quorum. `recovery_commit_limit` then returns
-    /// `None`, and check-quorum applies again. Otherwise a leader that then lost a survivor would never step down, and would prevent
-    /// another recovery.
+    /// The leader removes the lost members. Once the survivors form a quorum, `recovery_commit_limit` returns `None`, and this
+    /// function returns false. Check-quorum must apply again from then on: a leader that lost a survivor would otherwise never step
+    /// down, and would prevent another recovery.
     pub(super) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -391,8 +396,8 @@ impl Group {
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter does not count if a pending change takes its vote away and it has ignored this leader's snapshot. Its node may have
-    /// deleted the replica, and created a new one that asks to join. Such a replica keeps responding, but acknowledges no entries.
+    /// A voter's responses do not count if it has declined this leader's snapshot while a pending change takes its vote away. Its
+    /// node may already have deleted the replica, and created an empty one. That replica responds, but acknowledges no entries.
     fn check_quorum_active(&mut self) -> bool {
         let pending = self.pending_configuration();
         let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
@@ -451,7 +456,7 @@ impl Group {
         };
         peer.on_response(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
-        // A round closes once a quorum has responded, so a voter whose response still counts for one is among the fastest.
+        // A heartbeat round closes once a quorum has responded. A voter that responds to an open round is thus among the fastest.
         if leader.reads.counts_for_oldest_round(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);
         }

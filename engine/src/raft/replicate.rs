@@ -10,7 +10,7 @@
 //!   they form a quorum, an entry commits when all of them have it.
 //!
 //! `Configuration::may_lead` tests for a voter with data. `Configuration::halves` returns the incoming and the outgoing voters of
-//! joint consensus (Raft §6). The outgoing half is empty at other times.
+//! joint consensus (Raft §6). The outgoing half is empty at other times. A peer's *window* limits its unacknowledged appends.
 
 use super::effects::Source;
 use super::membership::Configuration;
@@ -42,9 +42,8 @@ impl Group {
                     // The peer acknowledges less than it did before. An append makes it verify its log up to the match index.
                     peer.schedule(Wanted::Append);
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // The peer acknowledges index 0 although the leader is sending from a later point: it has ignored a snapshot.
-                    // Replication does not restart from index 0. That would need another snapshot, which a leader that has lost its
-                    // own state machine data cannot send.
+                    // A peer declines a snapshot by acknowledging index 0. The leader keeps the peer's next index. A restart from index
+                    // 0 would need another snapshot, and the leader cannot send one if it has lost its own state machine data.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, own_first) {
                     self.on_match_advanced(from);
@@ -64,6 +63,7 @@ impl Group {
                     peer.schedule(Wanted::Append);
                 }
             }
+            // The peer's disk is full.
             AppendResponse::NoRoom { last } => {
                 if last > own_last {
                     tracing::error!(group = %self.id, %from, %last, "holds what was never sent");
@@ -79,7 +79,7 @@ impl Group {
         }
     }
 
-    /// Handles a higher match index of peer `from`. It may commit entries, make room in the peer's window of unacknowledged appends,
+    /// Handles a higher match index of peer `from`. It may commit entries, make room in the peer's window,
     /// or let a leadership transfer proceed.
     fn on_match_advanced(&mut self, from: NodeId) {
         let has_commit_advanced = self.maybe_commit();
@@ -135,7 +135,7 @@ impl Group {
                 leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
             }
         };
-        // `recovery_limit` is set while the survivors are not a quorum yet. It is the last index that they may commit alone.
+        // `recovery_limit` is `None` except in a quorum recovery. It is the last index that the survivors may commit without a quorum.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
         // `replicated` is the highest index that enough replicas hold. `commit_limit` may keep the commit index below it.
@@ -167,9 +167,10 @@ impl Group {
         true
     }
 
-    /// Returns the highest *urgent* index, whose commit all peers must learn at once. A later commit is sent at once only to a peer
-    /// whose client waits for it. With [`CommitNotice::OnDemand`], the urgent indexes end at the last configuration change. With
-    /// `CommitNotice::AtOnce`, every index is urgent.
+    /// Returns the index up to which commits are *urgent*: all peers are told of them at once, in an extra append if necessary.
+    ///
+    /// With `CommitNotice::AtOnce`, all commits are urgent. With [`CommitNotice::OnDemand`], only those up to the last configuration
+    /// change are. A peer learns of a later commit with the next append or heartbeat, unless one of its clients waits for that commit.
     fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -193,9 +194,11 @@ impl Group {
 
     /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
-    /// A peer may run release 0.4.0 or earlier. There, a voter that the change removes checks a candidate's log only up to that
-    /// change. A later entry therefore commits only when each majority includes a *remaining* voter (one that the change does not
-    /// remove) that holds the entry. Otherwise:
+    /// A voter that the change does not remove is a *remaining* voter. An entry after the change commits only when every majority
+    /// includes a remaining voter that holds the entry.
+    ///
+    /// The rule exists for peers of release 0.4.0 or earlier. If the change removes such a peer, the peer compares a candidate's log
+    /// with its own only up to that change. Without the rule, a committed entry could be lost:
     ///
     /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
     /// 2. L and X have both entries, so they are committed.
@@ -220,16 +223,17 @@ impl Group {
         if voters.all(|&id| next.votes(id)) {
             return end; // the change removes no voter
         }
-        // The highest index such that, in at least one half, every majority includes a remaining voter that holds this index.
+        // `blocking_index` is the highest index that satisfies the rule above within one half. One half is enough, because a
+        // candidate needs a majority of both.
         let on_remaining_voters = halves
             .iter()
             .map(|half| blocking_index(half, |id| next.votes(id), matched))
             .max()
             .unwrap_or_default();
         // The remaining voters must hold an entry of the current term, as in Raft's Figure 8. Otherwise:
-        // 1. An entry of this term reaches a quorum only with the removed voter.
-        // 2. An older entry that follows the change is committed.
-        // 3. The removed voter helps to elect a log with a later term, which has the change but not that entry.
+        // 1. The log has the change, then entry A of an earlier term, and then entry B of this term.
+        // 2. The remaining voters hold A, but B reaches a quorum only with the removed voter. A is committed.
+        // 3. The removed voter helps to elect a candidate that has the change and a later last term than A's, but lacks A.
         if self.log.term(on_remaining_voters) != Some(self.hard_state.term) {
             return index; // the change itself may commit, but no later entry
         }
@@ -307,8 +311,9 @@ impl Group {
     /// it is reachable, and has the log as it was a few ticks ago. Witnesses wait for no other voter, because the failure of one
     /// voter would then stop the group.
     ///
-    /// A leader without a vote in the current or the pending configuration could not be elected again, so its own copy does not
-    /// count. Witnesses then wait without a time limit until a voter with data of that configuration has the entry.
+    /// Another rule applies if the leader is not a voter of the current configuration, or of the pending one. It could not be elected
+    /// again, so its own copy does not count. Witnesses then wait until a possible successor has the entry, however long that takes.
+    /// A possible successor is a voter with data in the configuration that lacks the leader.
     fn last_index_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;
@@ -332,8 +337,8 @@ impl Group {
         let configurations = next.iter().map(|(_, next)| next);
         let configurations = configurations.chain([&*self.configuration]);
         let without_own_vote = configurations.filter(|voters| !voters.votes(self.node));
-        // The highest index that a possible next leader holds, in each configuration in which this leader has no vote. It is `None`
-        // in the usual case, in which the leader votes in both the current and the pending configuration.
+        // The highest index that a possible successor holds. If both configurations lack the leader, the lower of their results counts.
+        // The value is `None` in the usual case, in which the leader is a voter in both.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
         let on_timely_data_voters = || {
             let [older_last_index, _] = leader.recent_last_indexes; // the end of the log a few ticks ago
@@ -361,8 +366,10 @@ impl Group {
             return false;
         }
         let prev_index = peer.next.prev();
-        // A snapshot replaces the append in three cases: the peer has requested one, a read error has made its next entries
-        // unreadable, or they are compacted, so that the term at `prev_index` is unknown.
+        // A snapshot replaces the append in three cases:
+        // - The peer has requested one (`state_missing`).
+        // - The peer needs an entry that cannot be read from the disk. `unreadable` is the last such index.
+        // - The peer needs a compacted entry, so the term at `prev_index` is unknown.
         let is_readable = peer.next > self.log.unreadable();
         let needs_snapshot = peer.state_missing.is_some() || !is_readable;
         let Some(prev_term) = self.log.term(prev_index).filter(|_| !needs_snapshot) else {

@@ -190,7 +190,8 @@ pub(crate) struct Report {
 }
 
 impl Rpc {
-    /// Returns how the receiver treats the term of this message.
+    /// Returns how the receiver treats the term of this message. `Leader` and `Term` messages are valid only in their term, and a
+    /// `Leader` message also makes the receiver follow the sender. An `AnyTerm` message is valid in any term.
     pub fn scope(&self) -> Scope {
         match self {
             Self::AppendEntries { .. }

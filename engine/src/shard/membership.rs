@@ -14,7 +14,9 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! `Replica::transitions()` returns the struct that tracks these steps. It allocates the struct on first use.
+//! The field `Replica::transitions` tracks these steps, and is `None` most of the time. The method `transitions()` creates its value.
+//!
+//! The caller of a change waits as a `ProposedChange` until the change has a log index, and then as an `AppendedChange`.
 
 use bytes::Bytes;
 
@@ -138,7 +140,7 @@ impl<P, R> Replica<P, R> {
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         let entries = blocks.iter().map(Block::count).sum();
-        self.load.add(turn.ticks, entries);
+        self.load.add(turn.ticks, entries); // the shard uses the load to choose a group to move to another shard
         let task = if self.is_witness {
             ApplyTask::Pass(self.group, last_index) // only advances the applied index
         } else {
@@ -176,8 +178,7 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn reconfigure(&mut self, turn: &mut Turn<P, R>) {
         let old_membership_index = self.raft.membership().index;
-        // The index of the last change that found this replica a witness, or zero if none did. If the replica is no witness after the
-        // loop, that change has made it a member with data.
+        // A change may turn a witness into a member with data. That change is the last one before which the replica was a witness.
         let mut last_change_as_witness = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
@@ -205,7 +206,8 @@ impl<P, R> Replica<P, R> {
         }
         let was_witness = self.update_witness_flag(); // true only if the replica has just ceased to be a witness
         self.refuse_reads_as_witness(turn);
-        // The core has now seen all changes up to this index. Any of them that has not taken effect counts as refused below.
+        // `submitted_index` is the last committed entry that has reached step 1. The core has now seen all changes up to that index,
+        // so those that have not taken effect count as refused below.
         let submitted_index = self.submitted_index;
         if self.raft.membership().index == old_membership_index {
             self.release_held_apply_tasks(turn); // no change has taken effect, so step 3 has no write to wait for
@@ -217,7 +219,7 @@ impl<P, R> Replica<P, R> {
         }
         self.mark_dirty(turn); // the core's output is collected at the end of the turn
         self.on_membership_changed(turn);
-        self.update_leadership_request(turn);
+        self.update_leadership_request(turn); // the change may have made this replica the group's preferred leader
         self.fail_refused_changes(turn, submitted_index);
     }
 
@@ -290,8 +292,8 @@ impl<P, R> Replica<P, R> {
     /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
     ///
     /// Returns a change whose caller must get its response now, if there is one:
-    /// - If another change was waiting at `index`, `appended` replaces it, and the replaced change is returned.
-    /// - If the leader's response is so late that this replica has already processed the entry at `index`, `appended` is returned.
+    /// - The change that was waiting at `index` before, which `appended` replaces.
+    /// - `appended` itself, if the leader's response is so late that the entry at `index` has already reached step 1 or taken effect.
     pub(super) fn record_appended_change(
         &mut self,
         index: Index,
@@ -300,7 +302,7 @@ impl<P, R> Replica<P, R> {
         if index > self.submitted_index.max(self.raft.membership().index) {
             return self.transitions().appended_changes.insert(index, appended);
         }
-        // The entry is already processed. The caller gets a success only if its own entry is applied, and has produced the current
+        // The response is late. The caller gets a success only if its own entry is applied, and has produced the current
         // membership. Otherwise the outcome is unknown.
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();

@@ -15,7 +15,7 @@ use crate::space::{Account, Priority, Slots, Volume};
 use crate::traits::Room;
 use crate::types::GroupId;
 
-/// The budget is this multiple of the snapshot threshold, plus the largest snapshot size among the groups with a backlog.
+/// The desired budget is this multiple of the snapshot threshold, plus the largest snapshot size among the groups with a backlog.
 ///
 /// The added size covers the log's growth while that snapshot is sent, provided that the network is faster than the write rate.
 const BUDGET_IN_SNAPSHOT_THRESHOLDS: u64 = 8;
@@ -40,8 +40,8 @@ pub struct Backlog {
 }
 
 impl Backlog {
-    /// Returns the backlog's size divided by the cost of the snapshot that it avoids. The lower this ratio is, the more the backlog
-    /// is worth keeping. The result is a fixed-point number with 32 fractional bits.
+    /// Returns the backlog's size divided by the cost of the snapshot that it avoids. A small backlog that avoids a large snapshot has
+    /// a low ratio, and is kept first. The result is a fixed-point number with 32 fractional bits.
     fn size_to_cost_ratio(&self) -> u128 {
         let weight = if self.was_snapshot_sent {
             SECOND_SNAPSHOT_COST_FACTOR

@@ -6,9 +6,13 @@
 //! Reads that arrive together share one read index request (Raft thesis §6.4), and are served once that index is applied. A read
 //! thus moves through three lists of its replica: `new_reads`, `read_requests` and `reads_awaiting_apply`.
 //!
+//! A proposal waits here only until the leader has assigned its log index. The worker that applies the entry then gets the waiter.
+//!
 //! A [`Turn`] is the context of one iteration of the event loop (the [`Shard`]), and collects the responses in `out`. `out.refused`
-//! takes all failed proposals, including those with an unknown outcome. A **witness** is a voter without data, and refuses all client
-//! requests.
+//! takes all failed proposals, including those with an unknown outcome. `mark_dirty` makes the shard visit a replica at the end of
+//! the turn, to collect the core's output.
+//!
+//! A **witness** is a voter without data. It refuses all client requests, and its error names the members that have the data.
 
 use bytes::Bytes;
 
@@ -222,7 +226,8 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
-        // `Room::Busy` means that the log is slow, which causes no refusal here. `Refusal::Busy` is for the exceeded budget.
+        // The two `Busy` variants are unrelated. `Room::Busy` is a slow log, which is no reason to refuse. `Refusal::Busy` reports
+        // too many uncommitted bytes.
         let reason = match turn.log_space_for(self.group) {
             Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),
@@ -317,8 +322,8 @@ impl<P, R> Replica<P, R> {
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
-                    // The caller of `completed` gets its response now. `completed` is an earlier change that waited at the same index,
-                    // or `appended` itself if the replica has already processed that entry.
+                    // `completed` is usually `None`, because the change now waits for its entry. Otherwise it is a change that cannot
+                    // wait: an earlier one at the same index, or `appended` itself if the replica is already past that entry.
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers

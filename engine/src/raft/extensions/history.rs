@@ -4,27 +4,28 @@
 //! term. Raft's log matching cannot distinguish these two **histories**.
 //!
 //! Each leader therefore draws a random number for its term, the term's **mark**. Every replica stores the marks of the terms in
-//! its log. That list is its **lineage**. The lineage also keeps the random number of the leader that wrote entry 1, which
-//! identifies the group's **founding**.
+//! its log. That list is its **lineage**. The lineage also keeps the random number of the leader that wrote entry 1, which is
+//! called the **founding**. Two bootstraps of a group thus have different foundings.
 //!
 //! A replica checks a leader before it follows it:
 //!
-//! 1. The replica defers the leader's messages, and sends `HistoryRequest`.
-//! 2. The leader responds with a summary of its log, which has its lineage and its last committed entry.
-//! 3. The replica compares that summary with its own ([`super::lineage`]).
-//! 4. If they match, the replica handles the deferred messages, and adopts the leader's lineage. If not, the leader is a **rival**,
-//!    and its messages are ignored ([`super::conflict`]).
+//! 1. The replica defers the leader's messages, and sends `HistoryRequest` (`check_history`, the entry point).
+//! 2. The leader responds with a **summary** of its log: its lineage and its last committed entry (`on_history_request`).
+//! 3. The replica compares that summary with its own (`on_history_summary`, [`super::lineage`]).
+//! 4. If they match, the leader is **verified**. The replica handles the deferred messages, and adopts the leader's lineage.
+//! 5. If they differ, the leader is a **rival**, and its messages are ignored. That state is a **conflict** ([`super::conflict`]).
 //!
 //! A new leader saves that round trip by sending its summary ahead of its first append. A check is valid for one term and one
-//! connection. A voter checks only some candidates (`Group::needs_check`). A response to an append or a vote request needs no check:
-//! its sender has applied these rules to this replica before it handled the request.
+//! connection.
+//!
+//! A voter checks only some candidates (`needs_check`). Responses need no check, because the responder has applied these rules
+//! before it handled the request.
 //!
 //! The code uses these further terms:
 //!
 //! - A node's [**incarnation**](super::incarnation) is the random id of its data directory. The membership records it for each member.
 //! - A [**quarantined**](super::quarantine) replica may have lost votes or entries. It neither follows nor votes.
 //! - A **joining** replica has no log yet, and waits for its first snapshot. `is_joining` is true for a quarantined replica too.
-//! - An **export** is a backup of the replica's state. It is written before the replica accepts a peer that it cannot check.
 //! - A summary travels in a **report**, together with the sender's membership. A **removal notice** is a report whose membership
 //!   shows that the receiver is not a member.
 
@@ -54,12 +55,12 @@ pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
     /// The leader's lineage, while this log still ends with entries that the leader will replace. It is adopted after that.
     lineage_to_adopt: Option<Box<Lineage>>,
-    /// Whether the result of [`Group::stored_membership`] has changed since it was last written to the log.
+    /// Whether the replica's metadata in the log ([`Group::stored_membership`], which includes the lineage) is out of date.
     pub(in crate::raft) needs_write: bool,
     /// A number that differs at each start of the replica. It identifies the responses to its requests, and seeds its marks.
     nonce: u64,
-    /// The current leader's term and incarnation, if that leader is *verified*, which means that it has passed its check. A verified
-    /// leader that the replica does not follow yet is in `PendingChecks::verified_leader` instead.
+    /// The term and incarnation of the leader that the replica follows, if that leader is verified. A verified leader that the
+    /// replica does not follow yet is in `PendingChecks::verified_leader` instead.
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
     pending: Option<Box<PendingChecks>>,
@@ -69,11 +70,11 @@ pub(in crate::raft) struct History {
     export: Export,
 }
 
-/// The progress of an export, which is a backup of the replica's state in a file.
+/// The progress of an *export*, which is a backup of the replica's state in a file.
 ///
 /// A lineage keeps a limited number of marks, so a peer may have dropped those that the check needs
 /// (`HistorySummary::has_dropped_marks_needed_by`). The replica then ignores that peer until the export is written, and accepts it
-/// unchecked afterwards. Without the export:
+/// unchecked afterwards. Without the export, this sequence would lose data:
 ///
 /// 1. All nodes are started on earlier copies of their disks, and elect so many leaders that the old marks are dropped.
 /// 2. The original disks return one at a time.
@@ -175,14 +176,14 @@ fn is_from_candidate(rpc: &Rpc) -> bool {
 impl Group {
     /// Returns the membership as the log stores it, with a summary attached that holds the lineage.
     ///
-    /// A joining witness (a voter without data) also stores its [barrier](super::barrier) in the summary's `commit` field. The
-    /// barrier is the commit index that a candidate must have reached to get the witness's vote.
+    /// The summary's `commit` field has another meaning in the log. A joining witness (a voter without data) stores its
+    /// [barrier](super::barrier) there: the log index that a candidate must have reached to get the witness's vote.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
-        let (term, index) = self.barrier_to_store().unwrap_or_default(); // Zeros mean that there is no barrier to store.
+        let (barrier_term, barrier_index) = self.barrier_to_store().unwrap_or_default(); // Zeros mean that there is no barrier.
         let summary = HistorySummary {
             lineage: self.history.lineage.clone(),
-            commit: (index, term),
+            commit: (barrier_index, barrier_term),
             ..HistorySummary::default()
         };
         if summary == HistorySummary::default() {
@@ -266,6 +267,9 @@ impl Group {
     }
 
     /// Whether the message must wait until the sender's history has been checked.
+    ///
+    /// Only a replica with an *established* history checks candidates. Such a replica has recorded an incarnation, or has both a
+    /// lineage and a committed entry.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_quarantined() {
             return false; // Such a replica neither follows nor votes.
@@ -282,7 +286,7 @@ impl Group {
         // - The membership has not recorded the candidate's incarnation.
         // - This replica has skipped the term of the candidate's last entry: it has reached that term, but its log ends in an
         //   earlier one. The replica may have refused that term's leader as a rival.
-        // Without the second case:
+        // Without the second case, the group could elect the same rival forever:
         // 1. This replica votes for candidate C, whose history lacks entries that this replica has committed.
         // 2. C leads, and appends an entry to its own log. This replica refuses to follow C, so C steps down.
         // 3. C's log now ends in a newer term, so C wins the next election too.
@@ -336,7 +340,8 @@ impl Group {
 
     /// Responds to a `HistoryRequest`. If the requester's incarnation is not a member, it gets the summary in a removal notice.
     ///
-    /// A leader adds its match index for the requester. A requester with a shorter log then knows that its disk was rolled back.
+    /// A leader adds its match index for the requester (`acknowledged`). A requester with a shorter log then knows that its disk was
+    /// *rolled back*, that is, replaced by an earlier copy.
     fn on_history_request(&mut self, sender: Sender, nonce: u64) {
         let progress = self.progress().find(|(id, _)| *id == sender.node);
         // The match index describes one disk, so another incarnation of the node gets zero, which claims no acknowledged entry.
@@ -372,8 +377,8 @@ impl Group {
     pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
         let mut membership = self.shared_membership();
         if self.is_joining() {
-            // A joining replica has only the membership from the join call, which may be outdated. It reports all members as
-            // learners without incarnations, so that no peer takes the report as proof of its own removal.
+            // A joining replica has only the membership that it was created with, which may be outdated. It reports all members as
+            // learners without incarnations, so that no peer concludes from the report that it was removed.
             let mut members = membership.members.clone();
             for member in members.values_mut() {
                 member.role = MemberRole::Learner;
@@ -396,8 +401,8 @@ impl Group {
             .removal_notices()
             .map(|notices| &notices.newest().incarnations);
         let from_membership = &self.membership.incarnations;
-        // Neither source is used if the replica's membership has no incarnations, or if the replica is new. A new replica has only the
-        // membership from the join call, which is no evidence. A quarantined replica is not new, although `is_joining` holds for it.
+        // The evidence has no incarnations at all if the membership has none, or if the replica is new. A new replica has only the
+        // membership that it was created with, which proves nothing.
         let is_new_replica = self.is_joining() && !self.is_quarantined();
         let uses_incarnations = !from_membership.is_empty() && !is_new_replica;
         let recorded_incarnations = from_membership
@@ -434,12 +439,12 @@ impl Group {
     fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
-        // A comparison considers uncommitted entries only if the summary has `leads` set. The flag is cleared for the side with the
-        // older term: that leader has been deposed, so its uncommitted entries prove no conflict.
+        // Uncommitted entries prove a conflict only in a current leader's log, which must hold all committed entries (Raft §5.4).
+        // `leads` marks such a log. The flag is cleared for the side with the older term, because that leader has been deposed.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        // While two rivals have no leader, the log that would win an election counts as a leader's. Their conflict would otherwise
-        // be forgotten whenever a leader steps down.
+        // Two rivals would thus forget their conflict whenever the leader steps down. While they have no leader, `leads` is therefore
+        // set for the log with the later last term, which would win an election.
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
             let (own, theirs) = (
                 own.as_leader_if_electable_by(&theirs),
@@ -450,11 +455,11 @@ impl Group {
             self.relation(&own, sender, &reported, &theirs)
         };
         let deferred = self.take_deferred(sender);
-        // `is_active_member` says whether the peer's history still uses this replica. Both of these must hold:
+        // This replica is an *active member* of the peer's group if both of these hold:
         // - The peer's membership lists this replica.
         // - The peer has sent this replica a leader's message, or is already a rival.
-        // The listing alone is not enough. After an operator has forced a new quorum without this replica (`recovery.rs`), that
-        // quorum keeps the replica listed for a while, but sends it nothing.
+        // The listing alone is not enough, because of *quorum recoveries*. In such a recovery, an operator makes a group continue
+        // without its lost members. The group keeps those members listed for a while, but sends them nothing.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
         let is_active_member =
@@ -466,14 +471,13 @@ impl Group {
             }
             Relation::Same => {
                 self.remove_rival(sender.node);
-                // If this log lacks an entry that the replica has acknowledged, its disk was rolled back to an earlier copy. The
-                // replica must then leave and rejoin.
+                // A replica whose disk was rolled back is quarantined (`on_rollback`). It must leave the group and join again.
                 if self.lacks_acknowledged_entry(sender.term, &theirs) {
                     self.history.needs_write = true; // The quarantine is stored with the membership.
                     return self.on_rollback(&reported);
                 }
-                // If the peer has dropped the marks that the check needs, the match is unproven. The peer is then ignored until an export
-                // is written. That does not apply if exports are disabled, or to a joining replica, which has no state to export.
+                // `Same` is unproven if the peer has dropped marks that the check needs. The peer is then ignored until an export is
+                // written. A joining replica has no state to export.
                 let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
                 if lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(&own) {
                     self.history.export = Export::Needed;
@@ -530,11 +534,10 @@ impl Group {
 
     /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Such a peer is no rival.
     ///
-    /// If the group has recorded another incarnation of the peer's node, its disk was wiped, and it only gets a removal notice.
+    /// If the group has recorded another incarnation of the peer's node, the peer's disk was wiped. The peer only gets a removal notice.
     ///
-    /// In all other cases, the peer's deferred messages are dropped, except for vote requests that Raft will refuse because the
-    /// candidate's log is behind. This replica learns the candidate's term from those. Each of its own campaigns could otherwise be a
-    /// term behind.
+    /// Any other peer's deferred messages are dropped too, with one exception: a vote request whose log is behind this replica's.
+    /// Raft refuses that vote, but adopts the request's term. Without that term, each campaign of this replica could be a term behind.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -557,8 +560,8 @@ impl Group {
     /// so the term of a log's last entry shows how many recoveries that log has been through. The current term does not show this,
     /// because an excluded replica can learn it from the recovered group.
     ///
-    /// The log with fewer recoveries is the excluded one. This replica is not excluded, however, if the peer's history still uses it
-    /// as a member (`is_active_member`).
+    /// The replica whose log has fewer recoveries is the excluded one. The exception is `is_active_member`: this replica is not
+    /// excluded while the peer's group still treats it as a member.
     fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
         let own_recoveries = recovery_count(self.log.last_term());
         let peer_recoveries = recovery_count(peer.last_term());
@@ -608,7 +611,7 @@ impl Group {
 
     /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
     ///
-    /// With a strict limit of one request per tick:
+    /// A strict limit of one request per tick could block elections:
     ///
     /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
@@ -657,18 +660,18 @@ impl Group {
         }
         self.history.lineage_to_adopt = None;
         let own = &self.history.lineage;
-        // A replica with committed entries takes the leader's marks, but keeps its own founding if it knows one. It keeps its own
-        // marks too if the leader has sent no lineage. A replica without committed entries keeps nothing.
         let new_lineage = if self.log.commit() > Index::ZERO {
+            // The replica takes the leader's marks, if the leader has sent a lineage. It keeps its own founding, if it knows one.
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
             lineage.founding = own.founding.or(lineage.founding);
             lineage
         } else {
+            // Nothing is committed, so the replica keeps nothing of its own lineage.
             let lineage = lineage.unwrap_or_default();
             if own.has_same_founding(&lineage) == Some(false) && self.log.last() > Index::ZERO {
                 // The logs conflict at entry 1. An append would miss that if both entries have the same term, so the log is
                 // truncated now.
-                self.log.seal(); // Encodes the staged entries into a block, so that the truncation covers them.
+                self.log.seal(); // The newest entries wait in a buffer. This moves them into the log, so they are truncated too.
                 self.log.truncate(Index(1));
                 self.on_truncate(Index(1));
             }

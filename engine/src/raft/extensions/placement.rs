@@ -26,8 +26,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its node must also be
-    /// among those that campaign first: `election_priority` is a rank, and 0 is the first one.
+    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its `election_priority`
+    /// must also be 0, the highest priority. A greater value delays a replica's campaigns, so that other replicas lead instead.
     pub(crate) fn should_request_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -96,9 +96,9 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // Under constant writes, a peer may never get near the commit index. It then counts as caught up if it has the log as it was
-        // a few ticks ago. The leader already samples its last index every `WITNESS_DELAY_TICKS` to pace its appends to witnesses.
-        // This check reuses the older of its two samples, which exists once it has led for two such intervals.
+        // Under constant writes, a peer may never get near the commit index. It therefore also counts as caught up if it holds
+        // `older_last_index`, the end of the log a few ticks ago. The leader samples its last index every `WITNESS_DELAY_TICKS` ticks
+        // for another purpose, and keeps two samples. The older one is valid only after two such intervals.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         let is_caught_up = |peer: &Progress| {

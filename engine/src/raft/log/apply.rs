@@ -109,8 +109,8 @@ impl RaftLog {
         let is_stale = match self.restoring_snapshot {
             // During a restore, only the report for the snapshot's index counts.
             Some(snapshot_index) => index != snapshot_index,
-            // The state may be lost again between steps 2 and 3, which abandons the restore. The stale report is then recognized by
-            // its index, which lies outside the range that is handed out.
+            // If the state is lost a second time between steps 2 and 3, the restore is abandoned, and `restoring_snapshot` is `None`.
+            // Only its index then reveals the stale report: 9 is beyond `applying`, which is 5.
             None => self.is_state_lost && !(self.applied..=self.applying).contains(&index),
         };
         if is_stale {
