@@ -332,7 +332,7 @@ impl SnapshotTask {
                     }
                 }
                 // The log is compacted next. The state is flushed first, so that a restart does not need to restore the file.
-                // A flush that is not possible now (`false`) does no harm, because the file is durable.
+                // `flush_group` returns false if it cannot flush at the moment. That does no harm, because the file is durable.
                 machine.flush_group(group)?;
                 let removed = remove_older(store, group, snapshot.index);
                 Ok(SnapshotDone::Saved { snapshot, removed })

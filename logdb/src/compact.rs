@@ -5,9 +5,13 @@
 //! A segment is *dead* when it has no live record. Each batch header names the oldest segment that is still needed, and thereby
 //! declares all older segments unneeded.
 //!
-//! The *compactor* does this garbage collection in *turns*, which are steps of bounded size. It *moves* the live records out of the
-//! oldest needed segment, the *victim*, by appending them again. Its work is distinct from Raft's *log compaction*, by which one group
-//! discards its old entries.
+//! The *compactor* does this garbage collection. Its work is distinct from Raft's *log compaction*, by which one group discards its old
+//! entries. The log's background thread runs it in *turns*, which are steps of bounded size. Each turn does the following:
+//!
+//! 1. It frees the segments that the headers have declared unneeded.
+//! 2. If the log is too large, it *moves* some live records out of the oldest needed segment, the *victim*, by appending them again.
+//!    Entries are moved in *blocks*, which are the runs of one group's entries that were stored together.
+//! 3. It starts an empty batch if a dead segment still waits for a header to declare it unneeded.
 //!
 //! Invariants:
 //! - **Only the oldest segment is freed**, so a record never leaves the log before the records that it supersedes. Otherwise:
@@ -34,8 +38,9 @@
 //!   exceeds [`SPACE_FACTOR`] times its live bytes plus [`SPACE_SEGMENTS`] segments. An earlier rewrite would be wasted, because the
 //!   oldest segment nearly always dies by itself.
 //! - **A move changes no group's data.** A group's *small state* (hard state, metadata and last compacted entry) is moved as one
-//!   *checkpoint* record. Each block of entries becomes a `Moved` record, which unlike an append truncates no later entries. Both are
-//!   checked against the in-memory index under the lock that orders all writes, so no outdated record is appended.
+//!   *checkpoint* record. Each block becomes a `Moved` record, which unlike an append truncates no later entries.
+//! - **No outdated record is moved.** The in-memory *index* has the location of each live record. A move is checked against it under
+//!   the lock that orders all writes.
 //! - **An unreadable block pins its segment only until its group discards it.** The group is notified, and continues from a
 //!   snapshot that covers the block. The segment is examined again whenever its live bytes decrease.
 
@@ -75,7 +80,7 @@ const PAUSE: Duration = Duration::from_millis(8);
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Cursor {
     group: GroupId,
-    /// The next entry to examine. Zero means the group's beginning, which includes its small state.
+    /// The Raft index of the next entry to examine. Zero means the group's beginning, which includes its small state.
     index: Index,
 }
 
@@ -90,6 +95,7 @@ impl Cursor {
 /// A block to move.
 struct Move {
     group: GroupId,
+    /// The block's location (`at`), and the range of its live entries (`first` to `last`).
     read: BlockRead,
 }
 
@@ -121,7 +127,7 @@ pub(crate) struct Compactor {
     round: Round,
     /// The sequence number of the batch with the most recently moved records.
     last_move_sequence: u64,
-    /// Whether turns may be throttled. The owner sets this while the log grows slowly and the disk has space.
+    /// Whether turns may be throttled. The background thread sets this while the log grows slowly and the disk has space.
     pub(crate) may_throttle: bool,
     /// Whether the current turn is throttled.
     is_throttled: bool,
@@ -182,8 +188,9 @@ impl Compactor {
         self.is_throttled = false;
         {
             let mut state = shared.state.lock();
-            // A fenced log has failed, and writes nothing more. `state.durable` is the sequence number of the newest durable batch.
+            // A fenced log has failed, and writes nothing more.
             let is_stopped = state.closing || state.fenced.is_some();
+            // `state.durable` is the sequence number of the newest durable batch.
             if is_stopped || !state.is_compaction_due || state.durable < self.last_move_sequence {
                 return false;
             }
@@ -195,19 +202,20 @@ impl Compactor {
             let victim_last_batch = self.select_victim(&state);
             victim_last_batch.map(|last_batch| self.plan(&state, last_batch))
         };
-        // An unfinished search counts as progress, so that the caller runs another turn. A written batch usually triggers that turn,
-        // but a search that has found nothing yet writes no batch.
+        // The batch with the moved records usually triggers the next turn. A search that has found nothing yet writes no such batch,
+        // so an unfinished search counts as progress, which makes the caller run another turn.
         let is_search_unfinished = plan.is_some_and(|plan| {
             self.execute(&plan);
             self.cursor != Cursor::START
         });
         // `put` runs the closure under the lock. It wakes the log's writer if the closure returns `Ok`.
         let put_result = shared.state.put(|state| {
-            // Whether two durable headers have declared all dead segments unneeded. `oldest_confirmed` is the oldest needed
-            // segment according to the second-newest durable header.
+            // `oldest_confirmed` is the oldest needed segment according to the second-newest durable header. Each segment before it
+            // has therefore been declared unneeded twice. `is_confirmed` means that this holds for all dead segments.
             let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
             if state.pending.is_empty() && !is_confirmed && !state.closing {
                 // The dead segments wait for another header, and no batch is pending. An empty batch is started to carry one.
+                // `make_pending` ensures that a pending batch has room for `more` bytes, within a size limit of `batch_bytes`.
                 state.make_pending(/* more */ 0, /* batch_bytes */ u64::MAX);
             }
             if state.pending.is_empty() {
@@ -241,8 +249,8 @@ impl Compactor {
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
-            // A group's entries are reported once their segment is freed and the group's log compaction is durable.
-            // `awaits_durability` means that some entries meet only the first condition, so they must be checked again.
+            // `reclaiming` tracks the entries that groups have discarded by log compaction. They are reported when their segment is
+            // freed and that log compaction is durable. `awaits_durability` means that some entries wait only for the latter.
             if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }
@@ -273,8 +281,8 @@ impl Compactor {
             return None;
         }
         let (used, live) = state.table.used_and_live_bytes();
-        // The next segment counts against the limit once the active one is nearly full. It does not count earlier, because more
-        // records die by themselves meanwhile.
+        // A nearly full active segment means that the log will soon grow by another one, so the allowance is one segment smaller.
+        // It is not lowered earlier, because a later rewrite has fewer live records to move.
         let allowed_segments = SPACE_SEGMENTS - u64::from(is_active_nearly_full);
         let segment_bytes = self.shared.options.segment_bytes;
         let allowance = allowed_segments * segment_bytes;
@@ -290,8 +298,8 @@ impl Compactor {
         is_due.then(|| victim.last_sequence())
     }
 
-    /// Selects the live records to move in this turn, and advances the cursor. A live record is in the victim if its batch's sequence
-    /// number is at most `victim_last_batch`.
+    /// Selects the live records to move in this turn, and advances the cursor. No older segment has live records, so a live record is
+    /// in the victim if its batch's sequence number is at most `victim_last_batch`.
     fn plan(&mut self, state: &State, victim_last_batch: u64) -> Plan {
         let mut plan = Plan {
             victim_last_batch,
@@ -344,6 +352,7 @@ impl Compactor {
         let mut unreadable = Vec::new();
         let mut reading_since = self.is_throttled.then(Instant::now);
         for planned in &plan.moves {
+            // `may_pause` is false if the log urgently needs disk space or a new segment file, or is closing.
             if reading_since.is_some_and(|at| at.elapsed() > THROTTLED_READ_TIME)
                 && self.shared.reserve.may_pause()
             {
@@ -357,7 +366,7 @@ impl Compactor {
                 }
                 Err(LogError::Io(error)) if is_shortage(&*error) => {
                     tracing::warn!(%error, "the log is not made smaller now");
-                    return; // a later change of the log triggers another attempt
+                    return; // memory or file descriptors are short; a later change of the log triggers another attempt
                 }
                 Err(error) => {
                     tracing::error!(%error, "a live block cannot be moved: its group is to give it up");
@@ -382,7 +391,6 @@ impl Compactor {
                 continue;
             };
             let item = Item::Checkpoint(group.state.clone());
-            // `make_pending` starts a new batch if none has room.
             state.make_pending(/* more */ 0, self.shared.options.batch_bytes);
             state.push(*id, &item, None);
         }
@@ -390,6 +398,7 @@ impl Compactor {
             .pending
             .back()
             .map_or(self.last_move_sequence, |batch| batch.sequence);
+        // The search has ended and has left unreadable blocks behind, so an immediate new search would only find them again.
         if has_unreadable && self.cursor == Cursor::START {
             let victim_id = state.table.oldest_needed(state.durable);
             let victim = state.table.iter().find(|segment| segment.id == victim_id);

@@ -107,8 +107,8 @@ pub struct VerifyReport {
     pub blocks: u64,
     /// The total size of the valid batches.
     pub bytes: u64,
-    /// The total size of the pages outside valid batches that start no batch. They are unused, for example, or left from an earlier
-    /// use of the file.
+    /// The total size of the pages that neither belong to a valid batch nor have a batch header. Such a page was never written, for
+    /// example, or is left from an earlier use of the file.
     pub unused_bytes: u64,
     /// Corruption in data that was durable. Either the log does not open, or the affected entries cannot be read.
     pub problems: Vec<Problem>,
@@ -141,9 +141,13 @@ pub fn inspect(dir: &Path) -> Result<Report, Error> {
     let disk = FsDisk::new(dir, Access::ReadOnly);
     let scanner = scanner(&disk, incarnation);
     let scan = scanner.scan()?;
-    let files = disk.list().map_err(Error::io("listing segments"))?;
-    let is_file = |n: &str| SegmentId::from_file_name(n).is_some() || spare_number(n).is_some();
-    let files = files.iter().filter(|name| is_file(name)).count();
+    let file_names = disk.list().map_err(Error::io("listing segments"))?;
+    let is_segment_or_spare =
+        |name: &str| SegmentId::from_file_name(name).is_some() || spare_number(name).is_some();
+    let file_count = file_names
+        .iter()
+        .filter(|name| is_segment_or_spare(name))
+        .count();
     let mut segments: Vec<_> = scan.table.iter().map(segment_report).collect();
     let last_sequences: Vec<u64> = scan.table.iter().map(Segment::last_sequence).collect();
     let mut groups = Vec::new();
@@ -164,7 +168,7 @@ pub fn inspect(dir: &Path) -> Result<Report, Error> {
         node: identity.node.get(),
         incarnation,
         last_sequence: scan.last_sequence,
-        empty_files: files - segments.len(),
+        empty_files: file_count - segments.len(),
         segments,
         groups,
     })
@@ -207,7 +211,10 @@ fn count_live_group(segment: &mut SegmentReport, group: GroupId, bytes: u64) {
 
 /// Returns a group's summary, except for `live_bytes` and `oldest_segment`, which the caller fills in.
 fn group_report(stored: &StoredGroup) -> GroupReport {
-    let terms = stored.terms.iter().map(|(f, l, t)| (f.0, l.0, t.0));
+    let terms = stored
+        .terms
+        .iter()
+        .map(|(first, last, term)| (first.0, last.0, term.0));
     GroupReport {
         group: stored.group.0,
         meta_bytes: stored.meta.len(),
@@ -231,18 +238,20 @@ pub fn verify(dir: &Path) -> Result<VerifyReport, Error> {
     let (_lock, _, incarnation) = directory::open_existing(dir)?;
     let disk = FsDisk::new(dir, Access::ReadOnly);
     let scanner = scanner(&disk, incarnation);
-    let mut check = Verifier::default();
+    let mut verifier = Verifier::default();
     for id in scanner.segment_ids()? {
         match scanner.load(id) {
             Ok(reader) => {
-                check.segment(&reader);
+                verifier.check_segment(&reader);
                 reader.check_read()?; // an I/O error must not be reported as corruption
             }
-            Err(error @ Error::WrongLength { bytes, .. }) => check.wrong_length(id, bytes, &error),
+            Err(error @ Error::WrongLength { bytes, .. }) => {
+                verifier.report_wrong_length(id, bytes, &error);
+            }
             Err(error) => return Err(error),
         }
     }
-    let mut report = check.finish();
+    let mut report = verifier.finish();
     // A repair of the log records the corrupt regions that it gives up. Problems in those regions are listed separately.
     let repairs = Repairs::load(&disk, incarnation)?;
     let is_repaired = |p: &mut Problem| repairs.covers(p.segment, p.offset);
@@ -281,7 +290,7 @@ struct Verifier {
     report: VerifyReport,
     /// Each batch's header records the newest batch that was durable when it was written. This is the highest such sequence number
     /// so far. Damage up to that batch is corruption, and cannot be an interrupted write.
-    durable_through: u64,
+    last_durable_sequence: u64,
     /// The sequence number of the last valid batch.
     last_sequence: Option<u64>,
     /// The invalid batches that have a valid header, with their sequence numbers. Each is either corrupt, or was being written
@@ -291,17 +300,17 @@ struct Verifier {
 
 impl Verifier {
     /// Checks all pages of one segment.
-    fn segment(&mut self, reader: &SegmentReader) {
+    fn check_segment(&mut self, reader: &SegmentReader) {
         self.report.segments += 1;
         let mut offset = 0;
         while offset < reader.len() {
-            offset += self.page(reader, offset);
+            offset += self.check_page(reader, offset);
         }
     }
 
     /// Reports a file of the wrong length as one problem, because lost batches cannot be distinguished from unused space. `offset`
     /// is the file's actual length.
-    fn wrong_length(&mut self, segment: SegmentId, offset: u64, error: &Error) {
+    fn report_wrong_length(&mut self, segment: SegmentId, offset: u64, error: &Error) {
         self.report.segments += 1;
         self.report.problems.push(Problem {
             segment,
@@ -312,12 +321,12 @@ impl Verifier {
     }
 
     /// Checks the batch that starts at this page, if any. Returns the number of bytes to advance.
-    fn page(&mut self, reader: &SegmentReader, offset: u64) -> u64 {
+    fn check_page(&mut self, reader: &SegmentReader, offset: u64) -> u64 {
         let Some(header) = reader.header_at(offset) else {
             self.report.unused_bytes += PAGE_BYTES.min(reader.len() - offset);
             return PAGE_BYTES;
         };
-        self.durable_through = self.durable_through.max(header.synced_through);
+        self.last_durable_sequence = self.last_durable_sequence.max(header.synced_through);
         let problem = |what: &str, groups: Vec<u32>| Problem {
             segment: reader.generation.segment,
             offset,
@@ -362,7 +371,7 @@ impl Verifier {
     /// Classifies each suspect as corruption or as the torn tail, and returns the report.
     fn finish(mut self) -> VerifyReport {
         for (sequence, problem) in self.suspects {
-            if sequence <= self.durable_through {
+            if sequence <= self.last_durable_sequence {
                 self.report.problems.push(problem);
             } else {
                 self.report.torn_tail = Some(problem);

@@ -49,8 +49,10 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     } else {
         common.config.ping_period
     };
-    // The connection ends if a read or a write fails, if the peer is no longer admitted, if the cluster records another incarnation
-    // for the peer, or if a newer connection replaces this one.
+    // Besides a failed read or write, three events end the connection:
+    // - The peer is no longer admitted. `chain` holds the certificates that it has presented.
+    // - The cluster records another incarnation for the peer.
+    // - A newer connection replaces this one.
     let write_and_watch = async {
         tokio::select! {
             result = write_frames(writer, link, generation, ping_period) => result,
@@ -180,7 +182,8 @@ pub(crate) async fn fill(
     silence: Duration,
     budget: &Arc<Budget>,
 ) -> Result<(), Error> {
-    // Each full step that has arrived takes one charge, so a short frame takes none. The charges are released on return.
+    // The budget is charged for each full `GROWTH_STEP_BYTES` that has arrived, so a short frame costs nothing. The charges are
+    // released on return.
     let mut charges = Vec::new();
     while buffer.len() < wanted_bytes {
         while charges.len() < buffer.len() / GROWTH_STEP_BYTES {
@@ -188,13 +191,13 @@ pub(crate) async fn fill(
         }
         // The next read needs space for the missing bytes, but for at most one step.
         let needed = (wanted_bytes - buffer.len()).min(GROWTH_STEP_BYTES);
-        // Further space, up to the base size, lets one read take several small frames. A buffer that already holds its base size
-        // gets no further space, because growing it would copy a long frame.
-        let up_to_base = BASE_BUFFER_BYTES.saturating_sub(buffer.len());
+        // Read-ahead space fills the buffer up to its base size, so that one read can take several small frames. A longer buffer gets
+        // none, because growing it would copy a long frame.
+        let read_ahead = BASE_BUFFER_BYTES.saturating_sub(buffer.len());
         let free = buffer.capacity() - buffer.len();
-        // To save allocations, the further space is restored only when less than a quarter of it is free.
-        if free < needed.max(up_to_base / 4) {
-            buffer.reserve(needed.max(up_to_base));
+        // To save allocations, the read-ahead space is restored only when less than a quarter of it is free.
+        if free < needed.max(read_ahead / 4) {
+            buffer.reserve(needed.max(read_ahead));
         }
         let read = timeout(silence, reader.read_buf(buffer)).await;
         if read.map_err(|_| Error::Silent)?? == 0 {

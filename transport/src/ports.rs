@@ -57,8 +57,8 @@ impl PeerPorts {
     /// Unix socket), it dials only local peers without TLS.
     fn may_dial_plain(&self, peer: &PeerAddress) -> bool {
         let mut plain_listeners = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
-        let any_listener_suffices = !self.has_tls() || is_local(&peer.host);
-        plain_listeners.any(|(own, _)| any_listener_suffices || !is_local(&own.host))
+        let local_listener_suffices = !self.has_tls() || is_local(&peer.host);
+        plain_listeners.any(|(own, _)| local_listener_suffices || !is_local(&own.host))
     }
 
     /// Extends a peer's addresses with their aliases.

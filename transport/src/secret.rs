@@ -106,17 +106,17 @@ pub async fn prove_as_dialler(
     check(&secret.proof(Prover::Acceptor, &transcript), &their_proof)
 }
 
-/// Verifies the dialler's proof, and sends the acceptor's. `ours` is the nonce that this node sent after its hello.
+/// Verifies the dialler's proof, and sends the acceptor's. `our_nonce` is the nonce that this node sent after its hello.
 pub async fn prove_as_acceptor(
     stream: &mut Stream,
     secret: &Secret,
     hellos: [[u8; HELLO_BYTES]; 2],
-    ours: [u8; RANDOM_BYTES],
+    our_nonce: [u8; RANDOM_BYTES],
 ) -> Result<(), Error> {
     let their_nonce = read(stream).await?;
     let transcript = Transcript {
         hellos,
-        nonces: [their_nonce, ours],
+        nonces: [their_nonce, our_nonce],
     };
     let their_proof: [u8; PROOF_BYTES] = read(stream).await?;
     check(&secret.proof(Prover::Dialler, &transcript), &their_proof)?;

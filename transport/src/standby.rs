@@ -97,8 +97,8 @@ impl Standbys {
 
     /// Takes the peer's standby connection, or returns `None` if there is none.
     ///
-    /// An earlier dial may have taken the connection already. The peer then offers a new one at once. This method waits for that offer
-    /// only if the last dial succeeded on a standby connection. The caller must apply a timeout.
+    /// A peer offers a new connection as soon as a dial has used the previous one. If the last dial succeeded on a standby connection,
+    /// this method therefore waits for the next offer instead of returning `None`. The caller must apply a timeout.
     async fn take(&self, peer: NodeId) -> Option<Stream> {
         loop {
             let offered = self.offered.notified();

@@ -39,7 +39,8 @@ impl Withdrawal {
             Self::RolledBack,
             Self::Uncounted,
         ];
-        all.into_iter().find(|it| text.ends_with(it.cause()))
+        all.into_iter()
+            .find(|reason| text.ends_with(reason.cause()))
     }
 
     /// Returns the error that encodes this withdrawal.

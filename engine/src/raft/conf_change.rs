@@ -66,8 +66,11 @@ impl Change {
 /// The way in which a change moves from one configuration to the next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Transition {
-    /// The steps in `ConfChange::changes` decide. No step ends a joint configuration. One step, or only [`Change::Update`]s, make a
-    /// simple change. Any other list is treated as with [`Transition::Implicit`].
+    /// The list of steps in `ConfChange::changes` decides:
+    ///
+    /// - An empty list ends a joint configuration.
+    /// - A single step, or a list of only [`Change::Update`]s, makes a simple change.
+    /// - Any other list is treated as with [`Transition::Implicit`].
     #[default]
     Auto,
     /// A joint configuration, which the leader leaves automatically.

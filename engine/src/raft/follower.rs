@@ -30,7 +30,7 @@ impl Group {
         }
         if self.is_joining() {
             // A joining replica is new to the group. It has no log yet, and must start from a snapshot. It only notes the leader's
-            // commit index, by which it later recognises outdated reports of its removal.
+            // commit index. It later ignores a report of its own removal from a peer that has applied less than that index.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
@@ -70,8 +70,8 @@ impl Group {
             // acknowledgement of that append was lost, the leader probes again.
             return;
         }
-        // A replica without state does not acknowledge a configuration change that removes the last voter with state, because no
-        // leader could send it a snapshot afterwards.
+        // A replica that lacks the state needs a snapshot from a voter that has it. The replica therefore does not acknowledge
+        // a configuration change that removes the last such voter.
         if self.would_remove_last_voter_with_state(last) {
             return; // the replica requests a snapshot at the next heartbeat
         }
@@ -116,10 +116,11 @@ impl Group {
 
     /// Returns the highest index that a heartbeat may commit.
     ///
-    /// The leader never sends a commit index above its match index for this follower, so the whole log is normally safe to commit.
-    /// If this node's disk was wiped, however, that match index describes the lost log. The group detects a wipe once it has
-    /// recorded the id of the node's data directory (its *incarnation*). Until then, only entries that an append of this leader
-    /// has matched are safe. `self.matched` has the term and the last index of the latest matching append.
+    /// The commit index in a heartbeat never exceeds the leader's match index for this follower. That match index is wrong if this
+    /// node's disk was wiped. The group detects a wipe by the id of the node's data directory, its *incarnation*:
+    ///
+    /// - If the membership records this incarnation, the match index can be trusted, and the limit is the end of the log.
+    /// - Otherwise, the limit is the end of the latest append of this leader that has matched this log.
     pub(super) fn heartbeat_commit_limit(&self) -> Index {
         let (term, last) = self.matched;
         if self.is_own_incarnation_recorded() {
@@ -139,12 +140,12 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        // A joining replica notes that a leader has made contact. It keeps the highest index reported, so zero changes no earlier one.
+        // A joining replica notes only that a leader has made contact. The index zero never replaces one that an append has reported.
         self.lifecycle.record_leader_index_if_joining(Index::ZERO);
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // The limit has held the commit index back, because the leader's match index may describe a lost log. An acknowledgement
-        // below that match index makes the leader send an append, which shows how far this log matches and so raises the limit.
+        // If the limit has held the commit index back, only an append can raise the limit. The replica asks for one by acknowledging
+        // less than the leader's match index, to which the leader responds with an append.
         if commit > commit_limit && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last);
@@ -157,7 +158,7 @@ impl Group {
         // The response need not wait for a write, because it only states that this replica knows no newer term. Reads stay safe:
         // a commit in a newer term needs durable acknowledgements from a quorum, and that quorum overlaps the one of any read.
         self.respond_to_heartbeat(from, read_round);
-        // A replica that has lost its state needs a snapshot, unless its state machine has halted at an entry that it cannot apply.
+        // A replica that has lost its state requests a snapshot, unless its state machine has halted at an entry that it cannot apply.
         if self.log.needs_snapshot() && !self.log.is_halted() {
             self.request_snapshot(from);
         }
@@ -166,9 +167,9 @@ impl Group {
     /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
     /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
-    /// With read leases, the response is also a promise to grant no vote during the next election timeout. Promises are not stored,
-    /// so a restarted replica assumes that it has made one if it finds a stored term. A replica without durable entries may not have
-    /// stored its term yet, so it responds only after its pending writes are durable.
+    /// With read leases, the response is also a promise to grant no vote during the next election timeout. The promise is not stored.
+    /// Instead, a restarted replica assumes such a promise if its stored term is above zero. A term must therefore be durable before
+    /// the response is sent. A durable entry proves that one is. Without such an entry, the response waits for the pending writes.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
@@ -202,8 +203,7 @@ impl Group {
         self.election.elapsed = 0;
         self.election.leaderless_ticks = 0;
         self.quiescence.leader = None; // the leader has resumed its messages, if it had paused them for an idle group
-        // The replica copies the leader's list of which leaders have written the log. Replicas compare these lists to detect that
-        // their logs have diverged.
+        // A *lineage* lists the leaders that have written a log. Replicas compare their lineages to detect diverged logs.
         self.adopt_leader_lineage(from);
         true
     }

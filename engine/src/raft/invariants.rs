@@ -23,8 +23,8 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                // `applied_conf_index` is the last configuration change that was applied ("followed"). It exceeds the commit index only
-                // if it is the change that the current membership comes from.
+                // `applied_conf_index` is the last configuration change that was applied ("followed"). It is normally committed here.
+                // A joining or quarantined replica can have a membership that is newer than its log, so that index is allowed too.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),

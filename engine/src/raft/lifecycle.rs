@@ -14,19 +14,19 @@
 //! replica can hold entries that the group now lacks. A replica with such entries **exports** its data to a file before the data is
 //! deleted or overwritten.
 //!
-//! The variants of [`Phase`] explain the names in this diagram:
+//! The table shows the main paths through the phases, and `Phase::may_become` has all transitions. A replica's *state* is the data of
+//! its state machine.
 //!
-//! ```text
-//!               bootstrap                                  a quorum confirms the removal
-//! (no replica) ───────────────────────▶ Member ────────────────────────────────────────────────▶ Deleting ─▶ Left
-//!      │ join                          ▲ ▲ │ │                                                    ▲ ▲  │
-//!      ▼        a snapshot that        │ │ │ ├─▶ Uncounted, Quarantined ─── a quorum confirms ────┘ │  │
-//!   Joining ─── covers the barrier ────┤ │ │ └─▶ Exporting, Outcast ─────── the export ends ────────┘  │
-//!                                      │ │ ▼                                                           │
-//!                                      │ Halted, Refilling, InConflict, Unverified                     │
-//!                                      │                                                               │
-//!                                 AwaitingRole ◀─── Rejoining ◀─── after a wiped or rolled-back disk ──┘
-//! ```
+//! | Event | Phases |
+//! |---|---|
+//! | The group is bootstrapped. | `Member` |
+//! | The node joins a running group. | `Joining` → `Member` |
+//! | The node leaves, and a quorum confirms its removal. | `Member` → `Deleting` → `Left` |
+//! | The disk was wiped. | `Uncounted` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
+//! | The disk was rolled back to an older copy. | `Quarantined` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
+//! | The group continues without the replica, and may lack its data. | `Outcast` or `Exporting` → `Deleting` → `Left` |
+//! | The state is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
+//! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
 //!
 //! The phase is computed from the replica's fields, and is not stored. The conditions of several phases can hold at once. The first
 //! matching variant of [`Phase`] is then the replica's phase, but the replica serves clients only if all matching phases allow it.
@@ -75,7 +75,7 @@ pub(crate) enum Phase {
     Unverified,
     /// The replica has rejoined and received its state. It waits to get its former role, such as voter, back.
     AwaitingRole,
-    /// The replica has its log and its state. Its role in the configuration decides the rest.
+    /// The replica has its log and its state. Only its role in the configuration, such as voter or learner, limits what it may do.
     Member,
 }
 
@@ -95,8 +95,8 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Only a candidate that has applied a newer configuration than the one that records another incarnation of this node
-    /// ([`Group::own_incarnation_may_vote`]).
+    /// Some configuration lists another incarnation of this node as the member. Only a candidate that has applied a later
+    /// configuration can get the vote ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
 }
@@ -148,13 +148,13 @@ impl Phase {
 
     /// Whether this phase may be followed by `next`. A phase that follows `Deleting` or `Left` belongs to a new replica.
     pub(crate) fn may_become(self, next: Self) -> bool {
-        let is_new = matches!(next, Self::Joining | Self::Rejoining);
+        let starts_joining = matches!(next, Self::Joining | Self::Rejoining);
         let stops_running = matches!(next, Self::Outcast | Self::Exporting | Self::Deleting);
         // `Uncounted` and all later variants are phases of a running replica with a log.
         let runs_with_log = next >= Self::Uncounted;
         let is_allowed = match self {
-            Self::Left => is_new,
-            Self::Deleting => is_new || next == Self::Left,
+            Self::Left => starts_joining,
+            Self::Deleting => starts_joining || next == Self::Left,
             Self::Exporting => next == Self::Deleting,
             // Another quorum recovery may include an outcast again.
             Self::Outcast => stops_running || runs_with_log,
@@ -183,7 +183,6 @@ impl Group {
     /// All phases other than `Member` whose condition holds, in the order of their precedence. `Deleting` and `Left` never appear,
     /// because the node tracks those two outside the Raft core.
     pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
-        // `Standing` is the part of the phase that is stored on disk.
         let (stop_reason, standing) = (self.lifecycle.stop_reason(), self.standing());
         // A replica that rejoins remembers its former role, both while it is `Rejoining` and afterwards until it has that role again.
         let seeks_former_role = self.rejoins_as().is_some();
@@ -239,9 +238,11 @@ impl Group {
 
     /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
     ///
-    /// That is the case after the first message from a leader. A witness (a voter without data) may be counted earlier, because it
-    /// asks to join as soon as it has its barrier. A deleted witness would need a new barrier, and the group might lack the quorum
-    /// to confirm one without it.
+    /// That is possible in two cases:
+    ///
+    /// - A leader has sent a message to the replica.
+    /// - The replica is a witness (a voter without data) and has its barrier, because it then asks to join at once. A replacement for
+    ///   a deleted witness would need a new barrier. Only a quorum can confirm one, and that quorum might need the witness itself.
     pub(crate) fn may_count_as_member(&self) -> bool {
         let has_heard_from_leader = self.lifecycle.leader_reported_index().is_some();
         let is_witness_with_barrier = self.barrier_to_store().is_some();
@@ -293,8 +294,8 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.lifecycle.set_stop_reason(Some(reason));
-        // Each outcast marks its whole log as committed, so two outcasts can look like diverged logs to each other after a restart.
-        // A stopped replica therefore forgets any such conflict that it has recorded.
+        // Two outcasts may have marked different entries at one index as committed. After a restart, they take that for diverged logs,
+        // and record a conflict (`Phase::InConflict`). Such a conflict is not real, so a stopped replica forgets it.
         self.history.conflict = None;
     }
 

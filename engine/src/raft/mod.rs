@@ -148,11 +148,11 @@ pub struct Group {
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
     leader: Option<NodeId>,
-    /// The leader's term and the last index of the latest append that matched this follower's log. They let the follower recognise an
-    /// append that only raises the commit index.
+    /// The latest append that matched this follower's log, as `(the leader's term, the append's last index)`. It has two uses:
     ///
-    /// A heartbeat commits nothing beyond this index until the group has recorded `incarnation` (`heartbeat_commit_limit`). Before
-    /// that, the leader cannot detect a wiped disk, and its commit index may rely on entries that this node has lost.
+    /// - The follower recognises an append that only raises the commit index.
+    /// - A heartbeat commits nothing beyond this index until the membership records this node's `incarnation`. Without that record,
+    ///   the leader cannot detect a wiped disk, and its commit index may rely on entries that this node has lost.
     matched: (Term, Index),
 
     // Membership (thesis ch. 4)
@@ -165,12 +165,13 @@ pub struct Group {
     /// The index of the last configuration change that the core has processed. Unlike `membership.index`, it also advances for an
     /// invalid change, which has no effect.
     ///
-    /// The value starts as the index of the stored membership. It exceeds the commit index only while that membership is ahead of the
-    /// committed log, as it can be on a joining or quarantined replica.
+    /// The value starts as the index of the stored membership. It is normally at most the commit index. A joining or quarantined
+    /// replica is the exception, because its membership can be newer than its log.
     applied_conf_index: Index,
 
     // Time and I/O
     election: ElectionTimer,
+    /// The writes that the core has asked the driver to make durable.
     writes: Writes,
     driver: Driver,
     /// The source of all randomness, seeded by the caller.
@@ -194,7 +195,7 @@ pub struct Group {
     /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask to get
     /// the leadership back, even as the preferred leader.
     transferred_away_in: Term,
-    /// Ticks since this replica last asked for the membership. It asks while the group has not recorded its `incarnation`.
+    /// Ticks since this replica last asked for the membership. The request is repeated until the membership records `incarnation`.
     membership_request_elapsed: u32,
     /// Whether the replica started as an initial member with an empty log. Either the group is new, or this node's disk was wiped.
     is_new_initial_member: bool,
@@ -247,7 +248,8 @@ impl Group {
         let is_quarantined = standing == Standing::Lost || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
-        // The random number is the nonce of the barrier request. Only a joining replica keeps a barrier from before the restart.
+        // A quarantined or joining replica is no member yet, and needs a barrier. The random number identifies its request for one.
+        // Only a joining replica may reuse a barrier that it has stored before the restart.
         if is_quarantined {
             lifecycle.await_membership(
                 Barrier::new(rng.random(), None),
@@ -263,11 +265,10 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // The replica is joining or quarantined. `mark_state_lost` is no part of the quarantine: it declares the state machine's data
-            // unusable, so that nothing is applied until a snapshot arrives.
+            // The state machine's data of a joining or quarantined replica is unusable, so nothing is applied until a snapshot arrives.
             //
-            // The condition exempts a replica that was stored as quarantined and still has a log, as after a rollback of its disk. Its
-            // data is old, but still matches that log, and so stays usable.
+            // One replica skips this branch: it was stored as quarantined (`Standing::Lost`), and its log is not empty. That happens
+            // when a disk is restored from an older copy. The data is then old, but still matches the log.
             log.mark_state_lost();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
@@ -289,8 +290,9 @@ impl Group {
             applied_conf_index: membership.index,
             membership: Arc::new(membership),
             election: ElectionTimer {
-                // With read leases, a follower promises to grant no vote during one election timeout. Promises are not stored, so a
-                // restart counts as a new promise (0 ticks old). A replica in term 0 has never made one, so it starts with an expired one.
+                // With read leases, a follower promises its leader to grant no vote during one election timeout. `promise_elapsed` is
+                // the age of that promise in ticks. Promises are not stored, so a restart counts as a new promise.
+                // A replica in term 0 has never had a leader, so its promise starts as expired.
                 promise_elapsed: if hard_state.term == Term::ZERO {
                     limits.election_ticks
                 } else {
@@ -327,8 +329,10 @@ impl Group {
             has_blank_voters: false,
         };
         group.reset_election_timer();
-        // Pre-vote and check-quorum keep an early campaign from deposing a working leader. A priority above 0 asks for a later
-        // campaign. With read leases (not `ReadMode::Index`), restarted peers would still refuse their votes.
+        // The preferred leader may campaign early after a restart, under three conditions:
+        // - Pre-vote and check-quorum are on, so the campaign cannot depose a working leader.
+        // - `election_priority` is 0. A higher value asks this replica to campaign later than others.
+        // - Reads use no leases (`ReadMode::Index`). With leases, the restarted peers would refuse to vote this early.
         let may_campaign_early = limits.pre_vote
             && limits.check_quorum
             && limits.election_priority == 0
@@ -407,7 +411,8 @@ impl Group {
             .map_or_else(Effects::default, |effects| *effects)
     }
 
-    /// Uses `buffer`, an emptied result of [`Self::take_effects_buffer`], for new effects. This saves an allocation.
+    /// Takes `buffer` for the next effects, unless the replica already has one. This saves an allocation. `buffer` is an earlier result
+    /// of [`Self::take_effects_buffer`] that the caller has emptied.
     pub(crate) fn reuse_effects(&mut self, buffer: &mut Option<Box<Effects>>) {
         if self.effects.is_none() {
             self.effects = buffer.take();
@@ -513,7 +518,8 @@ impl Group {
 
     /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
-        // After a restart, a leader commits nothing until each stored entry is applied or scanned for a configuration change.
+        // A stored entry is *unscanned* after a restart, until it is applied or has been checked for a configuration change.
+        // A leader commits nothing while it has unscanned entries.
         let had_unscanned_entries = self.log.has_unscanned_entries();
         let was_waiting_for_snapshot = self.log.needs_or_restores_snapshot();
         self.log.on_applied(index);
@@ -527,7 +533,7 @@ impl Group {
             self.maybe_commit(); // the unscanned entries may all be applied now
         }
         self.maybe_leave_joint();
-        self.add_wiped_node_again(); // a node whose disk was wiped is removed first, and that change may be applied now
+        self.add_wiped_node_again(); // a node with a wiped disk is removed and added again; its removal may have just been applied
         self.advance_recovery(); // continues an operator's recovery from a lost quorum
     }
 
@@ -571,8 +577,9 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        // After a transfer, `transferred_away_in` keeps this replica from asking for the leadership back. Two transfers are exempt:
-        // - The target has requested it, in order to spread the leaders over the nodes (`preferred_transferee`).
+        // A transfer is recorded in `transferred_away_in`, which keeps this replica from asking for the leadership back.
+        // Two kinds of transfer are not recorded:
+        // - The target has requested the transfer, in order to spread the leaders over the nodes (`preferred_transferee` is set).
         // - This replica has had to give up the leadership, because it cannot apply entries.
         let has_transferred_leadership = leader.timeout_now_sent
             && leader.transferee.is_some()

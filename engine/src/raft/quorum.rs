@@ -56,6 +56,8 @@ pub fn joint_index(
 ///
 /// Every majority of `voters` includes a remaining voter that holds the returned index. The remaining voters can therefore block the
 /// election of a candidate that lacks a committed entry. The result is zero if too few voters remain for that.
+///
+/// For example, voters A, B and C hold 9, 7 and 9, and C leaves. The result is 7, because B alone remains of the majority of B and C.
 pub fn blocking_index(
     voters: &BTreeSet<NodeId>,
     stays: impl Fn(NodeId) -> bool,
@@ -64,8 +66,8 @@ pub fn blocking_index(
     let remaining = voters.iter().copied().filter(|&id| stays(id));
     let mut indexes: Vec<Index> = remaining.map(matched).collect();
     indexes.sort_unstable();
-    let count = voters.len().div_ceil(2); // any set of this many voters overlaps every majority
-    let at = indexes.len().checked_sub(count);
+    let blocking_count = voters.len().div_ceil(2); // any set of this many voters overlaps every majority
+    let at = indexes.len().checked_sub(blocking_count);
     at.and_then(|at| indexes.get(at))
         .copied()
         .unwrap_or_default()

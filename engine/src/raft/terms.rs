@@ -3,6 +3,10 @@
 //! Terms are Raft's logical clock (Raft §5.1, Figure 2). A replica that sees a newer term adopts it and becomes a follower.
 //! A message of an older term is rejected, and its sender learns the current term.
 //!
+//! A message passes through `on_message`, `on_history_checked_message` and `check_term`, and `dispatch` then calls its handler.
+//! The message's `Scope` says which rules apply. For example, only a leader sends a message of scope `Leader`, and the rules of terms
+//! do not apply to a message of scope `AnyTerm`.
+//!
 //! The checks also cover two failures that the paper excludes:
 //!
 //! - A node can lose data. To reveal the loss of a whole disk, each data directory has a random id, its **incarnation**. A replica
@@ -56,7 +60,8 @@ impl Group {
         }
         // The logs are compared only if both nodes have an incarnation. The value 0 means that a node has none.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        // This replica's `HistoryRequest` and `BarrierRequest` each carry a nonce, by which the decoder recognises the response.
+        // Two requests of this replica carry a nonce, by which the decoder recognises the response. `HistoryRequest` asks for a summary
+        // of a peer's log. `BarrierRequest` asks for a recent commit index (the *barrier*), before the replica takes part in the group.
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
             barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
@@ -73,8 +78,7 @@ impl Group {
     /// message's handler.
     pub(super) fn on_history_checked_message(&mut self, sender: Sender, rpc: Rpc) {
         let (from, term) = (sender.node, sender.term);
-        // A joining or quarantined replica asks for a recent commit index, its *barrier*, before it takes part in the group.
-        // Any sender may respond, because such a replica may not know the members.
+        // Any sender may supply the barrier, because the joining or quarantined replica that needs it may not know the members.
         if let Rpc::BarrierResponse { index, .. } = rpc {
             return self.on_barrier_response(term, index);
         }
@@ -103,7 +107,6 @@ impl Group {
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
-        // The rules of terms do not apply to a message whose scope is `AnyTerm`.
         if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
             self.dispatch(from, term, rpc);
         }
@@ -159,7 +162,7 @@ impl Group {
                     term,
                     &report.membership,
                     report.applied,
-                    // Only the comparison of the logs in `check_history` can prove that the sender has all committed entries.
+                    // The sender's log is assumed to be incomplete. Only the comparison in `check_history` can prove otherwise.
                     PeerLog::MayLackCommittedEntries,
                 );
             }
@@ -225,7 +228,7 @@ impl Group {
                 self.on_pre_vote_granted(from, term);
                 false
             }
-            // The sender becomes the known leader if only a leader sends this kind of message.
+            // A message that only a leader sends also identifies the new term's leader.
             _ => self.follow_term(term, (rpc.scope() == Scope::Leader).then_some(from)),
         }
     }
@@ -298,7 +301,7 @@ const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
     /// Drops a non-member's message, unless the rules in the module documentation accept it. Returns true if it is dropped.
-    /// A dropped proposal gets a refusal.
+    /// A dropped proposal gets a refusal. Only the arm with `return false` accepts a message.
     pub(super) fn intercept_non_member_message(
         &mut self,
         from: NodeId,
@@ -321,7 +324,7 @@ impl Group {
             Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
             Rpc::Join { request, .. } if request.node != from => {} // dropped: only a member may forward a request
             Rpc::JoinRefused(_) if !may_be_new_member => {} // dropped: the sender cannot be the leader
-            // A member that a quorum recovery has excluded must not learn the current term, so its message is dropped. Otherwise:
+            // Dropped: the sender is a former member that a quorum recovery has excluded. If a response told it the current term:
             // 1. Other excluded members elect it in a higher term.
             // 2. A survivor restarts and follows it, which mixes two diverged logs.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}

@@ -3,7 +3,8 @@
 //! 1. The shard (the event loop that runs the replica) drops the replica from memory, and fails its waiting requests.
 //! 2. The node's write-ahead log, which all groups share, removes the group's entries. It keeps a *record* of the replica: its term,
 //!    its vote and its last membership.
-//! 3. When that write is durable, the apply worker finishes the group's pending tasks, and deletes the state and the snapshots.
+//! 3. When that write is durable, the worker that runs the state machine finishes the group's pending tasks. It then deletes the
+//!    group's state (its data in the state machine) and snapshots.
 //! 4. The callers that have asked this node to leave the group (`Leave`) get their responses.
 //!
 //! The group cannot be created here again before step 4. Otherwise the result of an old write or task could be taken for a result
@@ -14,8 +15,11 @@
 //! after a disk was replaced. A new, empty replica then *rejoins* the group after step 4. A replica that may hold the last copy of a
 //! write is first *exported*: the node saves its data to a file.
 //!
-//! An *orphan snapshot* is one that arrived while the group had no replica here. Deleting it deletes all of the group's snapshots,
-//! so a rejoin waits for that deletion too.
+//! An *orphan snapshot* is one that arrived while the group had no replica here. The task that deletes it deletes all of the group's
+//! snapshots, and would include those of a new replica. A rejoin therefore waits for that task too.
+//!
+//! The shard tracks a group in `turn.scheduled_removals` before step 1, in `removing` until step 4, and in `left_groups` afterwards.
+//! `turn` holds the data that all replicas of the shard share, and `turn.out` collects the work that the shard hands to its caller.
 
 use std::sync::Arc;
 
@@ -130,8 +134,8 @@ impl<P, R> Replica<P, R> {
 impl<P, R> Shard<P, R> {
     /// At startup, loads the log's record of a group that this node has left. Resumes the rejoin, if the restart has interrupted one.
     pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
-        let retained = (stored.hard_state, membership.clone().into());
-        self.left_groups.insert(stored.group, retained);
+        let record = (stored.hard_state, membership.clone().into());
+        self.left_groups.insert(stored.group, record);
         // During a rejoin, the record (`meta`) also has the role and address with which the replica asks to join.
         if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
             self.rejoin(stored.group, Rejoin::resumed(desired_member), membership);
@@ -154,8 +158,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Returns the rejoin that waits for the deletion of the group's replica, or after that for the deletion of orphan snapshots.
-    /// Returns `None` if step 3 has failed, because no rejoin starts before the next startup then.
+    /// Returns the group's waiting rejoin. It waits first for the deletion of the replica, and then for that of any orphan snapshots.
+    /// The result is `None` if step 3 has failed, because the rejoin must then wait for the node's next startup.
     pub(super) fn pending_rejoin(&mut self, group: GroupId) -> Option<&mut Rejoin> {
         match self.removing.get_mut(&group) {
             Some(removing) => removing
@@ -192,7 +196,7 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // The exception is a replica that will rejoin after its export. A `Join` call for it must be accepted.
+        // An exporting replica does not count if it will rejoin afterwards, because a request to join its group must be accepted.
         let will_rejoin =
             (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
@@ -254,7 +258,7 @@ impl<P, R> Shard<P, R> {
         // Cancel the log reads of all these groups in one pass. A pass for each would stall the shard when thousands leave at once.
         (self.turn.fetches).remove_groups(|group| scheduled.contains_key(&group));
         for batch in &mut self.in_flight {
-            // These messages acknowledge data that is about to be deleted.
+            // A batch of log writes holds the messages to send once it is durable. They must not acknowledge data that is being deleted.
             let is_for_other_group = |envelope: &Envelope| !scheduled.contains_key(&envelope.group);
             batch.messages.retain(is_for_other_group);
         }
@@ -409,8 +413,9 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
-        // A record that lists this node among other members may come from a cancelled join. It then holds the members that the `Join`
-        // call named. The group never committed that list, so it does not prove that the peer is no member.
+        // The record of a node that has left normally omits that node. A record that lists it among other members may come from a
+        // cancelled join, and then holds only the members that the caller named.
+        // The group never committed that list, so it does not prove that the peer is no member.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -422,7 +427,7 @@ impl<P, R> Shard<P, R> {
                 applied: membership.index,
                 history: None, // a history summarizes the sender's log, which is deleted
             });
-            // The peer can tell from the term whether a quorum recovery has happened.
+            // A quorum recovery raises the term by a large step, so the recorded term tells the peer whether one has happened.
             self.turn
                 .out
                 .send

@@ -1,5 +1,10 @@
 //! Decides when a replica deletes its snapshot files, and the log entries that only its peers still need.
 //!
+//! About once a second, each shard (an event loop that runs many groups) does a **sweep**: it visits its replicas that retain data,
+//! and deletes what is no longer needed. `Shard::maybe_sweep` is the entry point. A sweep does not wake idle groups.
+//!
+//! # Log entries
+//!
 //! A replica no longer needs an entry once its *state* (the group's data in the state machine) is durable up to that entry. A
 //! leader still delays compaction while a live peer needs the entry. Otherwise:
 //! 1. A peer receives a large snapshot, which takes minutes.
@@ -8,12 +13,17 @@
 //!
 //! The entries that are kept only for peers are the group's **backlog**. [`PeerBudget`] limits the backlogs of the whole node.
 //!
-//! The disk space of a new snapshot file is a **loan** from the node's [account of free disk space](crate::space). The account still
-//! counts these bytes as free, because it can **recall** the loan when space runs short. The file must then be deleted. A replica that
-//! needs the file to repair its own state tries to **end** the loan instead: the file stays, and its bytes count as used.
+//! # Snapshot files
 //!
-//! About once a second, a **sweep** visits the replicas that retain data, and deletes what is no longer needed. Each shard (an
-//! event loop that runs many groups) sweeps its own replicas. A sweep does not wake idle groups.
+//! A replica keeps a snapshot file for one of two reasons:
+//!
+//! - A peer needs the file. It is deleted some time after its last use.
+//! - The file is the replica's **fallback**, from which it can rebuild its own state. No fallback is needed if the state survives
+//!   a restart, and another voter can replace it. Such a replica `saves_by_flush`: it flushes its state instead of writing a file.
+//!
+//! The disk space of a new file is a **loan** from the node's [account of free disk space](crate::space). The account **recalls** the
+//! loan when space runs short, and the file must then be deleted. To protect its fallback from that, a replica **ends** the loan,
+//! which turns the file into ordinary used space.
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -60,7 +70,7 @@ pub(super) struct Retention {
     restored_index: Index,
     /// The number of sweeps since one of the replica's files was last used.
     sweeps_since_file_use: u32,
-    /// Whether a peer was sent a snapshot, and has not caught up yet. Peers may then be silent for longer before they count as dead.
+    /// Whether a peer was sent a snapshot, and has not caught up yet. All peers may then be silent for longer before they count as dead.
     was_snapshot_sent: bool,
     /// Whether the space of one of the replica's files may still be a loan. Each use of a file sets it, and ending the loans clears it.
     may_have_loan: bool,
@@ -137,8 +147,8 @@ impl<P, R> Replica<P, R> {
         self.raft
             .live_peers(election_timeouts)
             .filter_map(move |peer| {
-                let own_position = peer.needed();
-                let mut candidates = own_position.into_iter().chain(snapshot_index);
+                let peer_position = peer.needed(); // `None` if the peer waits for a snapshot that is not being sent yet
+                let mut candidates = peer_position.into_iter().chain(snapshot_index);
                 candidates.find(|&index| index >= min_resume_index)
             })
     }
@@ -169,7 +179,8 @@ impl<P, R> Replica<P, R> {
         self.has_backlog().then(|| {
             let (first, last) = (self.raft.log().first(), self.backlog_end());
             let entries = last.0 - first.0 + 1;
-            // If the log cannot report the total, an entry's size is estimated as the ratio of the two snapshot thresholds.
+            // If the log cannot report the total, an entry's size is estimated from the two settings that trigger a snapshot:
+            // the log's size in bytes, divided by its length in entries.
             let estimated_entry_bytes =
                 (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
             let bytes = turn.log.stored_bytes(self.group, first, last);
@@ -200,13 +211,13 @@ impl<P, R> Replica<P, R> {
         has_compacted
     }
 
-    /// Whether the newest file was received but not installed, and is therefore newer than the replica's own snapshot.
+    /// Whether the newest file came from a leader, and the state was not restored from it. Such a file is newer than the snapshot
+    /// that the replica uses (`self.snapshots`).
     fn has_uninstalled_file(&self) -> bool {
         self.retention.newest_file_index > self.snapshots.index()
     }
 
-    /// Whether the replica has a snapshot file that its own state does not depend on. A replica that `saves_by_flush` depends on no
-    /// file: a flush makes its state durable, and a peer can replace that state.
+    /// Whether the replica has a snapshot file that is not its fallback.
     fn has_unneeded_file(&self, turn: &Turn<P, R>) -> bool {
         let has_file = self.retention.newest_file_index > Index::ZERO;
         self.has_uninstalled_file() || (has_file && self.saves_by_flush(turn))
@@ -234,13 +245,13 @@ impl<P, R> Replica<P, R> {
         self.pass_skipped_ticks(turn.ticks);
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
-        // A file is in use while a peer or this replica waits for it. The exception is a file that the peer keeps refusing (a stalled
-        // transfer), if any group's snapshot waits for disk space.
+        // A file is in use while a peer or this replica waits for it. A peer that keeps refusing the file (a stalled transfer) does not
+        // count while disk space is needed for another snapshot.
         let should_give_up_file = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
         let is_file_kept_for_peer =
             self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) && !should_give_up_file;
         let is_file_in_use = is_file_kept_for_peer || self.awaits_state();
-        // The receiver of a snapshot counts as caught up once no peer needs a snapshot or the backlog.
+        // `was_snapshot_sent` is cleared once no peer needs a snapshot or the backlog.
         let is_peer_behind =
             self.live_peer_needs_snapshot(TRANSFER_ELECTION_TIMEOUTS) || self.has_backlog();
         let retention = &mut self.retention;
@@ -278,20 +289,20 @@ impl<P, R> Replica<P, R> {
         let should_delete = if account.is_recalled(self.group) {
             true // the account needs the file's space back
         } else if self.saves_by_flush(turn) {
-            // The state is durable without a file, and a peer can replace it. The file therefore serves only peers.
+            // The replica needs no fallback, so the file serves only peers.
             is_obsolete || (is_grace_over && self.other_voter_has_state(file_index))
         } else if self.has_uninstalled_file() {
-            // A new snapshot is written. It replaces both the uninstalled file and the replica's own, so nothing is deleted here.
+            // A new fallback is written. Its completion deletes the uninstalled file and the old fallback, so nothing is deleted here.
             self.start_fallback_snapshot(turn);
             false
         } else if self.retention.may_have_loan && !is_in_use {
-            // The replica needs the file to repair its own state, so it tries to end the loan. If the disk has too little
-            // space for that, the file is deleted after the grace period.
+            // The file is the fallback, so the replica tries to end the loan. If the disk has too little space for that, the file is
+            // deleted after the grace period.
             let has_ended_loans = account.end_loans(self.group);
             self.retention.may_have_loan = !has_ended_loans;
             !has_ended_loans && is_grace_over
         } else {
-            // Otherwise only an obsolete file is deleted, and only to make space for a new one.
+            // The fallback is deleted only if it is obsolete, and the replica lacks the space for a new file.
             is_obsolete && self.reservation.lacks_space
         };
         // If the state machine loses its state at a restart, the file is the only durable copy, and must stay.
@@ -363,7 +374,7 @@ impl<P, R> Shard<P, R> {
         self.turn
             .peer_budget
             .report_waiting_for_space(self.id, waiting_for_space);
-        // In each group that exceeds the budget, one call drops the entries that only the slowest peer needs.
+        // Each call gives up only the slowest peer of a group, so several calls may be needed to meet the budget.
         while self.enforce_budget() {}
     }
 

@@ -120,11 +120,12 @@ impl Group {
         if !survivors.contains(&self.node) {
             return Err(RecoveryRefusal::NotASurvivor);
         }
-        // A recovery is refused if the other survivors can elect a leader without this node. Such a leader could overwrite the entries
-        // that the recovery commits, and its election may be running without this node's knowledge. This can happen, for example,
-        // after a crash just before the end of an earlier recovery.
+        // A recovery is refused as unnecessary in two cases:
+        // - The other survivors can elect a leader without this node, for example after a crash near the end of an earlier recovery.
+        //   That election may already be running, and its winner could overwrite the entries that this recovery commits.
+        // - All voters are survivors.
         //
-        // A recovery is also refused if all voters are survivors. `halves` are the two voter sets of a joint configuration.
+        // `halves` are the old and the new voters of a joint configuration. One half is empty in a simple configuration.
         let halves = self.configuration.halves();
         let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
@@ -138,8 +139,8 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        // A replica lacks the state while it joins or cannot apply entries. It also lacks the state after a disk wipe, which shows as
-        // another incarnation (data directory id) that the group has recorded for its node.
+        // A replica lacks the state while it joins, while it cannot apply entries, and after its disk was wiped. After a wipe, the id of
+        // the node's data directory (its incarnation) differs from the one that the group has recorded.
         if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
@@ -161,8 +162,8 @@ impl Group {
         Ok(())
     }
 
-    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it. The caller must have checked the operator's
-    /// basis, because the check here uses the current one.
+    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it. This method does not get the `RecoveryBasis`
+    /// that the operator has confirmed, so the caller must have checked that it is still current.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.recovery_basis()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
@@ -217,8 +218,8 @@ impl Group {
     /// 1. A recovery on replica A fails, and A keeps the high term.
     /// 2. A second recovery, on replica B, excludes A.
     /// 3. A returns, and other excluded members elect it. Two groups now exist.
-    /// 4. The group whose term shows more recoveries (`recovery_count`) normally takes precedence. Here both terms show one recovery,
-    ///    so both groups stop serving.
+    /// 4. The two groups meet. The one whose term shows more recoveries (`recovery_count`) would normally continue. Here both terms
+    ///    show one recovery, so both groups stop serving.
     fn enter_recovery_term(&mut self, survivors: BTreeSet<NodeId>) {
         self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
@@ -230,8 +231,8 @@ impl Group {
 
     /// Sends the pre-vote or the vote request to all survivors.
     ///
-    /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. A granted vote resets the
-    /// survivor's election timer, so the request is repeated to those that have already voted too.
+    /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. Survivors that have already
+    /// voted get it too, because each granted vote resets their election timers and so keeps them from campaigning.
     fn request_survivor_votes(&mut self) {
         let request = self.vote_request(/* transfer */ true);
         let (term, rpc) = match self.role {
@@ -296,8 +297,8 @@ impl Group {
         };
         let timeout_ticks = u64::from(SURVIVOR_TIMEOUTS * self.limits.election_ticks);
         // `leader.ticks` counts from the election, so no peer is silent until the leader has led for the whole timeout.
-        let timeout_ago = leader.ticks.checked_sub(timeout_ticks);
-        let is_silent = |peer: &Progress| timeout_ago.is_some_and(|at| !peer.is_heard_since(at));
+        let cutoff_tick = leader.ticks.checked_sub(timeout_ticks);
+        let is_silent = |peer: &Progress| cutoff_tick.is_some_and(|at| !peer.is_heard_since(at));
         let Some((node, _)) = self.progress().find(|(_, peer)| is_silent(peer)) else {
             return false;
         };
@@ -357,14 +358,14 @@ impl Group {
 
     /// Returns the last index that the survivors may commit although they are no quorum, or `None` if they are a quorum already.
     ///
-    /// The limit is the end of the log, until the log has the configuration change that makes the survivors a quorum. From then on,
-    /// the limit is that change, and later entries need a normal quorum. Otherwise:
+    /// One of the recovery's configuration changes makes the survivors a quorum. Until that change is appended, the limit is the end of
+    /// the log. Afterwards the limit is that change's index, so later entries need a normal quorum. Without this limit:
     ///
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.
     /// 3. The other survivors elect a leader, which appends another entry at that index.
     ///
-    /// After a restart, that change is unknown until the stored entries have been scanned. Nothing new is committed meanwhile.
+    /// After a restart, the stored entries must first be scanned for configuration changes. Nothing new is committed meanwhile.
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
