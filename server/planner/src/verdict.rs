@@ -4,10 +4,13 @@
 //! The rules are:
 //! - A move starts only while a majority of the group's voters is live.
 //! - A move other than *healing* (replacing a dead or failed voter) also waits until all remaining voters are up.
-//! - No move starts while many nodes fail at once. A `Guard` detects that for each set of nodes that share groups.
+//! - No move starts during a *mass failure*, in which many nodes that share groups fail at once. A `Guard` reports that state.
 //!
-//! A node's `Health` worsens with the time since its last report: up, late, silent, absent, dead. Its `Wish` is the state that the
-//! operator has requested for it. A node is *live* if it is up and not retired. A replica can *fail* while its node is live.
+//! A node has two independent states:
+//! - Its `Health` worsens with the time since its last report: up, late, silent, absent, dead.
+//! - Its `Wish` is what the operator has requested: active, in maintenance, leaving, or retired (gone for good).
+//!
+//! A node is *live* if it is up and not retired. A single replica can *fail* while its node is live.
 
 use crate::cell::Guard;
 use crate::choice::Choice;
@@ -25,7 +28,7 @@ pub(crate) enum Verdict {
     Start(Move),
     /// The move waits because the group's leader is sending too many snapshots for other moves.
     WaitForLeader(Reason),
-    /// The move waits because its target, this node, is busy with other moves.
+    /// The move waits because its target is busy with other moves. The number is the target's node id.
     WaitForTarget(Reason, u32),
     /// The move is blocked until the group or a node changes, or the planner is resumed after a pause.
     Blocked(Blocked),
@@ -121,6 +124,7 @@ impl GroupCheck<'_> {
         }
         // The operator chooses the members of a pinned group, so a needed move is only reported.
         if self.group.hold == Some(Hold::Pinned) {
+            // `Drain` is the reason for a move off a node that is leaving the cluster.
             let voters_to_replace = self.voters_to_replace().map(|voter| (Reason::Heal, voter));
             let leaving = self
                 .voters_where(|host| !host.is_meant_to_stay())
@@ -158,6 +162,7 @@ impl GroupCheck<'_> {
 
     /// Applies the safety rules and limits that hold for every move.
     fn check_need(&self, need: Need) -> Verdict {
+        // `from` is the voter to remove, if any. `to` is the result of the search for a target, or `None` if the move adds no voter.
         let Need { reason, from, to } = need;
         let (planner, group) = (self.planner, self.group);
         let blocked = |obstacle| self.blocked(reason, from, obstacle);
@@ -168,6 +173,7 @@ impl GroupCheck<'_> {
         } else {
             planner.guard(&group.voters)
         };
+        // The obstacle to report if the search has found no target. In a `Requested` move, the operator has chosen the destination.
         let no_target_obstacle = if reason == Reason::Zones {
             Obstacle::NoZone
         } else if reason == Reason::Requested {
@@ -176,7 +182,7 @@ impl GroupCheck<'_> {
             Obstacle::NoNode
         };
         // A voter that is down blocks the move, unless the move removes that voter. A move that only spreads the voters over zones
-        // has no such exemption, so that a brief outage of a zone causes no such move.
+        // waits for all voters. A brief outage of a zone could otherwise cause such a move.
         let exempt_voter = from.filter(|_| reason != Reason::Zones);
         let is_other_voter_down = self
             .voters_where(|host| !host.is_live())
@@ -187,20 +193,22 @@ impl GroupCheck<'_> {
         let removes_live_vote =
             to.is_none() && from.is_some_and(|node| planner.hosts[&node].is_live());
         let needs_other_voters_up = reason != Reason::Heal || removes_live_vote;
+        // The first matching arm decides, so the order of the arms is the precedence of the obstacles.
         match to {
-            // `Tripped` means a mass failure, which is always the obstacle that healing reports. Any other move reports it only if
-            // it has found a target, and otherwise reports the lack of a target below.
+            // `Tripped` means a mass failure. Healing always reports that obstacle. Any other move reports it unless the move lacks
+            // a target, which the next two arms report instead.
             _ if guard == Guard::Tripped && (reason == Reason::Heal || need.has_node()) => {
                 Verdict::Blocked(blocked(Obstacle::MassFailure))
             }
             Some(Choice::NoNode) => Verdict::Blocked(blocked(no_target_obstacle)),
             Some(Choice::NoSpace) => Verdict::BlockedBySpace(blocked(no_target_obstacle)),
-            // Both conditions are caused by late nodes, so no obstacle is reported yet. Those nodes soon become up or silent, and
-            // either change makes the planner examine the group again. `Suspected` means that a mass failure may be starting.
+            // `Suspected` means that a mass failure may be starting. Both conditions are caused by late nodes, so no obstacle is
+            // reported yet. Those nodes soon become up or silent, and either change makes the planner examine the group again.
             _ if guard == Guard::Suspected || lacks_live_majority => Verdict::Idle,
             _ if needs_other_voters_up && is_other_voter_down => {
                 Verdict::Blocked(blocked(Obstacle::VoterDown))
             }
+            // `Stalled` means that the group's last move made no progress, and the group waits for a retry.
             _ if group.hold == Some(Hold::Stalled) => Verdict::Blocked(blocked(Obstacle::Stalled)),
             _ if planner.is_paused && !is_needed_by_restore => {
                 Verdict::Blocked(blocked(Obstacle::Paused))

@@ -71,7 +71,8 @@ pub(super) struct Members {
     pub sum_of_ids: u64,
 }
 
-/// Returns etcd's write-ahead log files in a directory, without multiraft's own placeholder file. A missing directory has none.
+/// Returns etcd's write-ahead log files in a directory. A missing directory has none. The result omits the placeholder file that
+/// multiraft writes there for start scripts that look for etcd's files.
 pub(super) fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(dir) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {

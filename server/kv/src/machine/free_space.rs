@@ -1,16 +1,17 @@
 //! Reports the free space ("room") and the failures of the disk that holds the store. The node uses these reports to refuse writes
 //! before the disk is completely full, and to move leadership away from a failing disk.
 //!
+//! A group *needs* this node if it cannot commit without it, because its voters with free disk space form no quorum. The node keeps
+//! its last free space for such a group, so that the group can still commit deletions.
+//!
 //! As the disk fills, these conditions become true one after another:
 //!
 //! | Condition | Refused from then on |
 //! |---|---|
 //! | [`KvMachine::lacks_room_to_grow`] | Requests that add data, such as puts |
-//! | [`KvMachine::lacks_room_for_shared_entries`] | *Shared* entries: those of groups that can commit without this node |
-//! | [`KvMachine::lacks_room`] | All entries, except those that may free space in a group whose quorum needs this node |
+//! | [`KvMachine::lacks_room_for_shared_entries`] | The log entries of groups that do not need this node |
+//! | [`KvMachine::lacks_room`] | The log entries of groups that need this node, except entries that may free space |
 //! | [`KvMachine::lacks_room_for_group`], for a group that needs this node | The remaining entries of that group |
-//!
-//! A *checkpoint* writes a group's in-memory changes to the store on disk. Until then, the changes are *unstored*.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +32,7 @@ impl KvMachine {
     }
 
     /// Whether the disk is too full for any command of this group, even a deletion. For most groups this equals `Self::lacks_room`.
-    /// A group that cannot commit without this node may use more of the disk, for commands that free space.
+    /// A group that needs this node may use more of the disk, for commands that free space.
     #[doc(hidden)]
     pub fn lacks_room_for_group(&self, group: GroupId) -> bool {
         let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
@@ -57,14 +58,15 @@ impl KvMachine {
         self.account().room(Priority::Puts)
     }
 
-    /// Whether the disk is too full for the entries of groups that can commit without this node. After puts are refused, some
-    /// space remains for deletions. This condition becomes true once half of that space is used.
+    /// Whether the disk is too full for the entries of groups that do not need this node ("shared" entries). The threshold lies
+    /// halfway between those of `lacks_room_to_grow` and `lacks_room`.
     #[doc(hidden)]
     pub fn lacks_room_for_shared_entries(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
     }
 
-    /// Whether the last checkpoint failed for lack of disk space. Applied changes stay in memory meanwhile.
+    /// Whether the last checkpoint (a write of applied changes to the store) failed for lack of disk space. The changes stay in
+    /// memory meanwhile.
     pub(crate) fn is_store_full(&self) -> bool {
         self.inner.store.space.is_full()
     }
@@ -73,6 +75,7 @@ impl KvMachine {
     /// calls.
     pub(crate) fn refresh_disk_state(&self) {
         let space = &self.inner.store.space;
+        // The changes that are only in memory will need disk space too.
         let unstored = self.inner.unstored_bytes.load(Ordering::Relaxed);
         space.measure(unstored as u64);
         self.inner.store.device().probe_for_recovery();
@@ -119,7 +122,7 @@ impl KvMachine {
     }
 
     /// Makes all calls that wait for disk space fail from now on, because the node is stopping. No change is lost, because the Raft
-    /// log still has the entries of the unstored changes.
+    /// log still has the entries of the changes that are only in memory.
     pub fn stop_waiting(&self) {
         self.inner.store.space.stop_waiting();
     }

@@ -10,8 +10,8 @@
 //!
 //! The leader measures time only within its [`Tenure`], the continuous period in which it has led the group.
 //!
-//! A group's *slot* holds its in-memory state and its locks. The group's *index*, its map of keys, is loaded on demand, and also
-//! tells which keys are attached to a lease.
+//! A group's *slot* holds its in-memory state and its locks. The keys of a lease are known only while the group's index of keys is
+//! loaded. `read_with_index` loads that index on demand, and `read_without_index` does not need it.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -71,7 +71,8 @@ pub struct LeaseTime {
     pub term: Term,
     /// A lower bound for the remaining time, if this node is the leader of that term.
     pub remaining: Duration,
-    /// The TTL minus the time since this node applied the last renewal, including any periods without a leader.
+    /// The TTL minus the time since this node applied the last renewal, including any periods without a leader. It serves as
+    /// the estimate when the leader runs an older release, which never pauses a lease.
     pub remaining_without_pauses: Duration,
 }
 
@@ -83,7 +84,7 @@ pub(super) struct LeaseWork {
 }
 
 impl KvMachine {
-    /// A lease expires only this long after the end of its TTL. The response to a renewal may therefore promise the full TTL,
+    /// The delay between the end of a lease's TTL and its expiry. The response to a renewal may therefore promise the full TTL,
     /// provided that the renewal has taken at most this time.
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
@@ -269,6 +270,7 @@ fn mark_pending(pending: &mut PendingExpiries, group: GroupId, expiry: &LeaseExp
 /// Returns the expiries and the checkpoint that are due in a group, or `None` if there are none.
 fn lease_work_in(group: &Group, tenure: Tenure) -> Option<LeaseWork> {
     let (leases, clock) = (&group.leases, &group.leases.clock);
+    // The time before the clock's last restart does not count.
     let tenure = clock.measured_part_of(tenure);
     let mut expiry_margin = KvMachine::LEASE_MARGIN;
     if tenure.length() < NEW_LEADER_GRACE {

@@ -53,6 +53,7 @@ impl KvMachine {
             }
         })?;
         let state = reader.state();
+        // The snapshot's last applied entry must have this index and term.
         check_position(state, index, term)?;
         let slot = inner.discard(group);
         inner.store.clear(group).map_err(local_error)?;
@@ -66,16 +67,17 @@ impl KvMachine {
             }
             Ok(batch.put_summary(summary)?)
         });
-        // `Absent` allows the group to be loaded from the store, which `Discarded` has prevented until now.
+        // `discard` has set `Memory::Discarded`, which forbids loading the group from the store. `Absent` permits it again.
         *slot.memory.write() = Memory::Absent;
         written.map_err(|failure| match failure {
             Failure::Snapshot(error) => RestoreError::Snapshot(error),
             Failure::Store(error) => local_error(inner.store.device().classify_error(group, error)),
         })?;
         slot.newest_revision.send_replace(state.revision);
-        // Other groups are unloaded until this group's index of keys fits in memory.
+        // Other groups' in-memory indexes of keys are evicted until there is room for this group's index.
         inner.evict_indexes(summary.changes);
-        // Loading verifies the stored rows against the checksums in the summary. It also saves the next entry from waiting for the index.
+        // Loading verifies the stored rows against the checksums in the summary. It also builds the index, so the next
+        // entry need not wait for that.
         let loaded = inner.store.space.retry_transient(|| self.load(group));
         loaded.map_err(local_error)
     }
@@ -103,6 +105,7 @@ impl Inner {
             let discarded = std::mem::replace(&mut *memory, Memory::Discarded);
             // This drops the entries that waited for the group to load.
             *slot.deferred.lock() = Deferred::default();
+            // The slot keeps copies of some fields of `memory`, which must match the new value.
             slot.refresh_copies(&memory);
             discarded
         };

@@ -7,6 +7,8 @@
 //! - The [`records`] of the *directory*, which is the Raft group that lists all nodes and groups.
 //! - A periodic [`heartbeat`], which states up to which time each group's backup is complete.
 //!
+//! Each node also deletes ("prunes") objects once they are older than the retention time, `settings.keep`.
+//!
 //! `Shipper` holds the state of all this work. `Shipping` is the handle with which the node starts and stops it.
 
 mod duties;
@@ -76,7 +78,7 @@ const WHOLE_NODE: GroupId = GroupId(0);
 enum Trigger {
     /// A routine round, such as the one in each backup interval.
     Interval,
-    /// The operator's command `backup now`, which also lists the bucket again.
+    /// The operator's command `backup now`, which also lists the bucket's objects again, to check what is already uploaded.
     Request,
     /// The operator's command `backup now --base`, which also uploads a base.
     RequestForBase,
@@ -133,7 +135,7 @@ pub(crate) struct Shipper {
 ///
 /// Dropping the returned `Closer` cancels all calls to the bucket.
 pub(crate) fn open(settings: &NodeSettings) -> Result<Option<(Arc<Bucket>, Closer)>, String> {
-    let open = |it: &BackupSettings| Bucket::open(&it.access, Retries::Node);
+    let open = |backup: &BackupSettings| Bucket::open(&backup.access, Retries::Node);
     let opened = settings.backup.as_ref().map(open).transpose();
     opened.map_err(|error| error.to_string())
 }
@@ -149,6 +151,7 @@ pub(crate) struct Shipping {
 
 impl Shipping {
     /// Starts the task.
+    ///
     /// The task waits until the node has compared its clock with its peers' (`clocks_compared` closes), because a machine's clock
     /// is most often wrong just after its boot.
     pub fn start(
@@ -261,13 +264,13 @@ impl Shipper {
     async fn upload_before_stop(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
         let has_records = self.own_records_position().is_some();
         let is_synced = has_records && self.sync_records(Trigger::Stop).await.is_ok();
-        // No group may be uploaded until the node has read the directory's records from the bucket. The stop then succeeds only if
-        // there is no group to upload.
+        // No group may be uploaded until the node has read the directory's records from the bucket, which proves that its URL and
+        // key are right. Without that proof, the result is a success only if there is no group to upload.
         if !is_synced && !self.records_feed.has_read_bucket() {
             return self.feeds.lock().is_empty();
         }
-        // Changed groups are uploaded first. This node may have just taken over many groups from stopping peers, and may lack
-        // the time to check the backup of each.
+        // Changed groups are uploaded first. An unchanged group only needs a listing of the bucket, to verify an earlier leader's
+        // uploads. This node may have just taken over many groups from stopping peers, and may lack the time for all those listings.
         let feeds = self.feeds.lock().clone().into_iter();
         let (unchanged, changed): (Vec<_>, Vec<_>) = feeds
             .partition(|(group, running)| running.feed.has_only_listing_due(self.version(*group)));
@@ -297,8 +300,8 @@ impl Shipper {
             .look(Time::now(), crate::groups::records::now())
     }
 
-    /// Calls `prune` once in each deletion period (`Keep::period`), `lead_time` before the period ends. A transient failure is retried
-    /// with backoff. A failure is recorded as an error of `group`, which may be `WHOLE_NODE`.
+    /// Calls `prune` once in each period, `lead_time` before the period ends. The period is a quarter of the retention time, and at
+    /// most a day. A transient failure is retried with backoff. A failure is recorded as an error of `group`, which may be `WHOLE_NODE`.
     async fn prune_periodically<F: Future<Output = Result<(), Error>>>(
         &self,
         group: GroupId,
@@ -315,7 +318,7 @@ impl Shipper {
                 sleep(remaining).await;
             }
             let error = prune().await.err();
-            let is_transient = error.as_ref().is_some_and(|it| !it.is_unreadable());
+            let is_transient = error.as_ref().is_some_and(|error| !error.is_unreadable());
             failures = if is_transient { failures + 1 } else { 0 };
             self.record_job_result(group, "the deletion of old objects", error.as_ref());
         }
@@ -352,7 +355,8 @@ impl Shipper {
     /// A feed that ends uploads a final slice, because the group may never get another leader, as when its nodes stop one by one.
     fn update_feeds(self: &Arc<Self>, tasks: &mut JoinSet<()>, final_uploads: &mut FinalUploads) {
         let me = self.node.about.node.get();
-        // A group is uploaded only if its record lists this node as a member, and the backup covers a group in its state.
+        // `catalog` is this node's copy of the directory's records. A group is uploaded only if its record lists this node as a member.
+        // `is_backed_up` also excludes groups that are purged (permanently deleted), or are still being created or restored.
         let is_eligible = |group: &GroupId| {
             let catalog = self.node.gate.backend().catalog();
             catalog.group(group.0).is_some_and(|record| {
@@ -404,7 +408,7 @@ impl Shipper {
         done.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// Deletes an upload whose group was purged (permanently deleted) meanwhile. The upload would otherwise undo the command
+    /// Deletes an upload whose group was purged meanwhile. The upload would otherwise undo the command
     /// `backup forget`, which erases a purged group's backup.
     fn retract_if_purged(&self, archive: &Archive, shipment: &Shipment) -> Result<(), Error> {
         let (backend, group) = (self.node.gate.backend(), shipment.timeline.group);
@@ -439,7 +443,11 @@ impl Shipper {
             }
             let confirmed = self.node.host.read_index_within(group, QUORUM_TIMEOUT);
             confirmed.await.ok()?;
-            let feed = self.feeds.lock().get(&group).map(|it| Arc::clone(&it.feed));
+            let feed = self
+                .feeds
+                .lock()
+                .get(&group)
+                .map(|running| Arc::clone(&running.feed));
             let text = |error: Error| error.to_string();
             // `shipped` is the revision that the bucket now has (0 for the directory), or the text of an error.
             let shipped = match (records_read, feed) {
@@ -460,7 +468,7 @@ impl Shipper {
                 }
             };
             // The read index has confirmed this node's leadership, so the upload has every write from before `started_at`.
-            // The next heartbeat reports that in the group's entry (its "claim").
+            // The group's entry in the next heartbeat (its "claim") can therefore state that the backup is complete up to that time.
             if let (Ok(_), Some(claim)) = (
                 &shipped,
                 self.next_heartbeat.lock().claims.get_mut(&group_id),
@@ -487,6 +495,7 @@ impl Shipper {
         Some(self.feeds.lock().get(&group)?.feed.lag())
     }
 
+    /// Returns the worst lag and the errors of this node's uploads, for the web console and the metrics.
     pub fn status(&self) -> BackupStatus {
         let mut lags_and_errors: Vec<_> =
             (self.feeds.lock().values().map(|it| it.feed.lag_and_error())).collect();
@@ -502,7 +511,7 @@ impl Shipper {
         let (failing_lag, error) = failing.max().unwrap_or_default();
         BackupStatus {
             lag_millis: millis(lag),
-            // A failing upload is late once its lag exceeds `GRACE`. Any other upload gets three backup intervals on top of that.
+            // A failing upload is late once its lag exceeds `GRACE` (10 s). Any other upload gets three backup intervals on top of that.
             is_late: failing_lag > GRACE || lag > 3 * self.settings.interval + GRACE,
             error,
             gaps: self.gaps.get(),

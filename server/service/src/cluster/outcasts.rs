@@ -72,8 +72,8 @@ impl Agent {
             // The file has etcd's snapshot format, which takes up to twice the size of the group's data.
             let bytes = 2 * machine.bytes_now(group) + 1;
             let Ok(_reserved_space) = machine.account().claim(Priority::Optional, bytes) else {
-                // The disk lacks free space. The operator can export the data with `store salvage` instead. That command reads only
-                // from the disk, so the group is flushed.
+                // The disk lacks free space. The operator can export the data with the command `store salvage` instead. That command
+                // reads only the store's files, so the group's in-memory changes are flushed to them.
                 StateMachine::flush_group(&*machine, group)?;
                 return Err("the disk has no room for the export".into());
             };
@@ -158,6 +158,7 @@ impl Agent {
                 since.elapsed()
             };
             let group = name.split_once('-').and_then(|(id, _)| id.parse().ok());
+            // `is_export_kept` is false after a day, or if the cluster's records show that the group is purged.
             if is_export_kept(&self.records().read(), group.unwrap_or(0), age) {
                 remaining.insert(path, since);
             } else {

@@ -17,7 +17,9 @@ use super::Agent;
 use crate::groups::{Backend, NodeParts};
 
 /// How many ids are skipped if no backup bucket shows which ids are in use.
-/// The number is random. A fixed number would lead to the same ids that were assigned after the same skip before the rollback.
+///
+/// The number is random, because a fixed skip would repeat itself. A directory that has skipped from id 5 to id 1005, and is then
+/// rolled back to id 5, would assign id 1005 again.
 const RANDOM_SKIP_RANGE: Range<u32> = 100_000..1_100_000;
 
 /// Finds the ids that the directory may have assigned, without relying on the node's disk.
@@ -54,7 +56,8 @@ pub(super) fn without_bucket(node: &NodeParts) -> Option<Arc<dyn UsedIds>> {
 }
 
 impl Agent {
-    /// Returns a request to the directory that skips the ids that may be in use, if `order` is about to assign one of them.
+    /// Returns an order (a request to the directory) that skips the ids that may be in use. Returns `None` unless `order` is about to
+    /// assign one of those ids.
     pub(super) async fn order_to_skip_used_ids(&self, order: &Order) -> Option<Order> {
         let assigns_id = matches!(
             order,

@@ -67,8 +67,9 @@ impl AccessArgs {
         let command = with_all_flags(Command::new("multiraft serve"));
         let mut fields = file::read(path, &command.get_arguments().collect::<Vec<_>>())?;
         let mut field = |name: &str| fields.remove(name)?.pop();
-        let in_file = parse_switch(&field("backup-instance-credentials").unwrap_or_default());
-        let in_file = in_file.map_err(|problem| {
+        let credentials_switch =
+            parse_switch(&field("backup-instance-credentials").unwrap_or_default());
+        let is_enabled_in_file = credentials_switch.map_err(|problem| {
             ConfigError::Flags(format!("backup-instance-credentials: {problem}"))
         })?;
         Ok(Self {
@@ -76,7 +77,7 @@ impl AccessArgs {
             backup_key_file: self
                 .backup_key_file
                 .or(field("backup-key-file").map(Into::into)),
-            backup_instance_credentials: self.backup_instance_credentials || in_file,
+            backup_instance_credentials: self.backup_instance_credentials || is_enabled_in_file,
         })
     }
 

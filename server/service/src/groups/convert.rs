@@ -58,8 +58,8 @@ pub(crate) fn new_group(config: Option<GroupConfig>) -> Result<(GroupId, Members
     group(config).map(|(group, membership)| (group, founding(membership)))
 }
 
-/// Prepares the membership of a group that is being created ("founded"), by recording the current command format,
-/// which is the version of the encoding of log entries.
+/// Records this release's command format in the membership of a group that is being created ("founded"). The command format is the
+/// version of the encoding of log entries.
 ///
 /// A group with a recorded format reports its own cluster id to clients, instead of the id of the whole cluster.
 pub(crate) fn founding(mut membership: Membership) -> Membership {
@@ -156,15 +156,15 @@ pub fn member_configs(membership: &Membership) -> Vec<MemberConfig> {
 
 /// Converts a group's status for the API. `log_bytes` is the group's share of the node's log.
 pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin::GroupStatus {
-    use admin::group_status::Role as ApiValue;
+    use admin::group_status::Role as ApiRole;
     let role = match (status.member_role, status.role) {
-        _ if status.is_joining => ApiValue::Joining,
-        (Some(MemberRole::Learner), _) => ApiValue::Learner,
-        (Some(MemberRole::Witness), _) => ApiValue::Witness,
-        (_, RoleName::Leader) => ApiValue::Leader,
-        (_, RoleName::Candidate) => ApiValue::Candidate,
-        (_, RoleName::PreCandidate) => ApiValue::PreCandidate,
-        (_, RoleName::Follower) => ApiValue::Follower,
+        _ if status.is_joining => ApiRole::Joining,
+        (Some(MemberRole::Learner), _) => ApiRole::Learner,
+        (Some(MemberRole::Witness), _) => ApiRole::Witness,
+        (_, RoleName::Leader) => ApiRole::Leader,
+        (_, RoleName::Candidate) => ApiRole::Candidate,
+        (_, RoleName::PreCandidate) => ApiRole::PreCandidate,
+        (_, RoleName::Follower) => ApiRole::Follower,
     };
     admin::GroupStatus {
         group_id: status.group.0,
@@ -193,11 +193,11 @@ pub fn group_status(status: &GroupStatus, log_bytes: u64, name: String) -> admin
 
 /// Converts a follower's progress for the API. `last` is the leader's last log index.
 fn follower_status(follower: &FollowerStatus, last: Index) -> admin::FollowerStatus {
-    use admin::follower_status::State as ApiValue;
+    use admin::follower_status::State as ApiState;
     let state = match follower.state {
-        ProgressState::Probe => ApiValue::Probe,
-        ProgressState::Replicate => ApiValue::Replicate,
-        ProgressState::Snapshot(_) => ApiValue::Snapshot,
+        ProgressState::Probe => ApiState::Probe,
+        ProgressState::Replicate => ApiState::Replicate,
+        ProgressState::Snapshot(_) => ApiState::Snapshot,
     };
     admin::FollowerStatus {
         node_id: follower.node.get(),

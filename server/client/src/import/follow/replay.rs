@@ -25,8 +25,8 @@ pub(super) fn is_deletion(event: &Event) -> bool {
 
 /// Returns a transaction with the changes of one revision in their order, or `None` if they are too many for one transaction.
 ///
-/// The transaction has no effect when it is applied a second time. That matters in this case: 1. no response arrives, and the
-/// group is still at its old revision; 2. the request is sent again; 3. the first request takes effect after all.
+/// The transaction has no effect when it is applied a second time. A request that gets no response is sent again, and both
+/// requests may then reach the group's log.
 pub(super) fn transaction(revision: i64, events: &[Event]) -> Option<TxnRequest> {
     let ops = events.iter().map(|event| match &event.kv {
         Some(kv) if !is_deletion(event) => put(kv),
@@ -49,18 +49,19 @@ pub(super) fn transaction_with_ranges(
     present.extend(put_keys.map(key_of));
     let mut ops: Vec<RequestOp> = Vec::new();
     // The last key of the range that is being extended.
-    let mut last: Option<Bytes> = None;
+    let mut last_deleted: Option<Bytes> = None;
     for event in events {
         let key = key_of(event);
         if let Some(kv) = event.kv.as_ref().filter(|_| !is_deletion(event)) {
             ops.push(put(kv));
-            last = None;
+            last_deleted = None;
             continue;
         }
+        // A range's end is exclusive. The key plus a zero byte is the smallest key after it.
         let end = [&key[..], b"\0"].concat();
-        let extends_range = last.as_ref().is_some_and(|last| {
+        let extends_range = last_deleted.as_ref().is_some_and(|last_deleted| {
             let after = (
-                std::ops::Bound::Excluded(last.clone()),
+                std::ops::Bound::Excluded(last_deleted.clone()),
                 std::ops::Bound::Unbounded,
             );
             present.range(after).next() == Some(&key)
@@ -71,7 +72,7 @@ pub(super) fn transaction_with_ranges(
             }
             _ => ops.push(delete(key.clone(), end.into())),
         }
-        last = Some(key);
+        last_deleted = Some(key);
     }
     guarded_transaction(revision, ops)
 }

@@ -5,6 +5,16 @@
 //!
 //! That combination yields an `Obstacle`, the most serious reason why the replica cannot serve. The obstacle then decides whether a
 //! call is forwarded to another member (`Verdicts::fitness`), and whether open streams end (`Verdicts::streams`).
+//!
+//! A disk's `Condition` is one of these:
+//!
+//! | Condition | Meaning |
+//! |---|---|
+//! | `Well` | The node accepts all writes |
+//! | `NearlyFull` | The node refuses its own clients' puts, and keeps the remaining space (its *reserve*) for deletions |
+//! | `Full` | The node also refuses deletions, and the entries that leaders send |
+//! | `Stuck` | A write hangs, or the disk returns errors |
+//! | `Failed` | The node serves nothing until it restarts |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,10 +49,9 @@ pub struct Verdicts {
     pub lossy_peers: BTreeSet<NodeId>,
     /// The nodes that refuse puts for lack of space. The set can include this node.
     pub full_nodes: BTreeSet<NodeId>,
-    /// For each leader, the groups that it has reported as unable to form a quorum without a voter whose disk is full.
+    /// For each leader, the groups in which, by its report, every quorum includes a voter with a full disk.
     pub needing_full_voter_by_leader: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
-    /// The groups that need this node's reserve, which is the disk space that a full node keeps for deletions. Every quorum of such
-    /// a group includes a voter with a full disk.
+    /// The groups that may use this node's reserve, because every quorum of theirs includes a voter with a full disk.
     pub needing_reserve: Arc<BTreeSet<GroupId>>,
     /// The groups whose entries this node rejects, to leave its reserve to the groups in `needing_reserve`.
     pub declined: Arc<BTreeSet<GroupId>>,
@@ -52,7 +61,7 @@ pub struct Verdicts {
     pub without_quorum: BTreeSet<GroupId>,
     /// The replicas that know no leader, while the other members may still have one.
     pub cut_off: BTreeSet<GroupId>,
-    /// The replicas that have a leader, and take long to catch up for the first time since their start.
+    /// The replicas that have a leader, but whose first catch-up after their start is taking long.
     pub long_replays: BTreeSet<GroupId>,
     /// The followers that had caught up, and now fail to apply a read index in time.
     pub behind: BTreeSet<GroupId>,
@@ -65,8 +74,10 @@ pub struct Verdicts {
 /// Why a replica does not serve as it should.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// The replica has no usable state machine. It is missing, deleted, halted at an entry that it cannot apply, or a witness (a voter
-    /// without data), or its node has failed.
+    /// The replica has no usable state machine, for one of these reasons:
+    /// - The replica is missing or deleted, or its node has failed.
+    /// - The replica has halted at an entry that it cannot apply.
+    /// - The replica is a witness (a voter without data).
     NoState,
     /// The replica has the alarm CORRUPT.
     Corrupt,
@@ -192,6 +203,7 @@ impl Verdicts {
     /// Returns the most serious reason why the local replica cannot serve, if there is one.
     pub fn obstacle(&self, group: GroupId, replica: Replica) -> Option<Obstacle> {
         // The obstacle that follows from the replica's Raft state. Corruption and a disk problem take precedence over it below.
+        // A replica's `standing` is `Replaying` until it has caught up for the first time, and `Current` from then on.
         let replica_obstacle = match (replica.standing, replica.leader) {
             (Standing::Absent | Standing::Witness | Standing::NoState, _) => {
                 return Some(Obstacle::NoState);
@@ -235,9 +247,9 @@ impl Verdicts {
             return Fitness::Fit;
         };
         let leads = replica.leader == Some(self.node);
-        // A nearly full node normally forwards its calls. A leader whose every quorum includes a full disk serves them itself, so that
-        // it can refuse puts. Another member might accept a put, because it learns of the shortage a moment later, or never if it runs
-        // an older release.
+        // A nearly full node normally forwards its calls. The exception is the leader of a group in which every quorum includes a full
+        // disk. Such a group must refuse puts, so the leader serves the calls itself. Another member might still accept a put: it
+        // learns of the shortage a moment later, or never if it runs an older release.
         if obstacle == Obstacle::NearlyFull
             && leads
             && replica.standing == Standing::Current
@@ -245,6 +257,7 @@ impl Verdicts {
         {
             return Fitness::Fit;
         }
+        // From best to worst, the values are `Fit`, `FullLeader`, `Waiting`, `Sick` and `Unable`.
         match obstacle {
             Obstacle::DiskFull | Obstacle::NearlyFull if leads => Fitness::FullLeader,
             Obstacle::Replaying | Obstacle::Behind | Obstacle::Leaderless | Obstacle::CutOff => {

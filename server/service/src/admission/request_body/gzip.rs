@@ -53,6 +53,7 @@ struct Messages {
     buffer: BytesMut,
     /// The number of decompression steps so far.
     steps: usize,
+    /// The call's accounting: its size limit for a message (`message_bytes`), its memory reservation, and its rate limit.
     call: Arc<OpenCall>,
 }
 
@@ -85,6 +86,7 @@ impl Messages {
 
     /// Decompresses one message, and gives it a new prefix whose flag is 0 (not compressed).
     async fn inflate(&mut self, compressed: &[u8]) -> Result<Bytes, Status> {
+        // The output starts with a zeroed prefix, whose length is filled in at the end.
         let mut decoder = MultiGzDecoder::new(vec![0; PREFIX_BYTES]);
         let mut rest = compressed;
         while !rest.is_empty() {

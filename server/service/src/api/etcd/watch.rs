@@ -90,13 +90,14 @@ impl<B: Backend> WatchService<B> {
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let needs_leader = needs_leader(request.metadata());
-        // Wait until the replica can serve reads. Give up if this node can no longer serve the group (`wait_for_eviction`).
+        // The barrier waits until the replica can serve reads. `wait_for_eviction` ends the wait if the client should move to
+        // another member.
         let readiness = tokio::select! {
             biased;
             readiness = binding.gate.barrier_unless_leaderless(group, SERIALIZABLE) => readiness,
             status = binding.gate.wait_for_eviction(group) => Err(status),
         };
-        // The barrier returns no read index if the group still has no leader after the time of one election.
+        // The barrier returns `None` if the group still has no leader after the time of one election.
         let readiness = readiness.and_then(|index| Ok(index.ok_or(BackendError::NoLeader)?));
         readiness.map_err(|status| {
             // etcd's client never retries after the error text "no leader". A client that has not required a leader should retry,

@@ -1,7 +1,8 @@
 //! Diagnoses, for the web console, the problems of the directory, of its planner, and of the nodes that the directory lists.
 //!
 //! The directory is the Raft group that lists all nodes and groups. Its leader runs the planner, which moves replicas between
-//! nodes. Each [`Problem`] has a title, a cause, remedies, and a [`Health`] value that serves only as its severity.
+//! nodes. Each [`Problem`] has a title, a cause, remedies, and a [`Health`] value that serves only as its severity. For example,
+//! `Health::NoLeader` is also used for severe problems that have nothing to do with a leader.
 //!
 //! A *survey* is the cluster's state as the directory's leader sees it, and `catalog` is this node's copy of the directory's records.
 //! A *retired* node has left the cluster for good. A node counts as *dead* once it has not reported for a configured time.
@@ -42,6 +43,7 @@ pub(super) fn of_survey(directory: &Directory, nodes: &[Node]) -> Vec<Problem> {
         ));
     }
     problems.extend(blocked(survey, nodes));
+    // A *live* group is one that has not been deleted.
     let live = directory.catalog.groups().filter(|group| is_live(group));
     // `voters` is the group's number of voters, and `former_voters` is that number before a command lowered it.
     // `former_voters` is reset to 0 when the operator undoes or accepts the change.
@@ -177,9 +179,9 @@ pub(super) fn retirement(id: u32, nodes: &[Node]) -> Remedy {
 /// of the old id have been replaced.
 pub(super) fn healing_seat(id: u32, directory: &Directory, nodes: &[Node]) -> Option<Problem> {
     let former = directory.catalog.node(id)?;
-    let mut newer_nodes = directory.catalog.nodes().filter(|it| it.node_id > id);
+    let mut newer_nodes = directory.catalog.nodes().filter(|node| node.node_id > id);
     let successor =
-        newer_nodes.find(|it| is_same_machine(former, it) && is_up(it.node_id, nodes))?;
+        newer_nodes.find(|node| is_same_machine(former, node) && is_up(node.node_id, nodes))?;
     let title = format!(
         "Node {id} lost its disk, and heals as {}",
         successor.node_id

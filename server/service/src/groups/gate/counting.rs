@@ -1,7 +1,7 @@
 //! Counts failed proposals and slow `ReadIndex` requests for each group's metrics.
 //!
-//! The counters belong to the [`Gate`], through which request handlers reach the groups. The future of a cancelled call is
-//! dropped, so the guards in this module update the counters in their `Drop`.
+//! The counters belong to the [`Gate`], through which request handlers reach the groups. The guards in this module update them in
+//! `Drop`, so that a cancelled call, whose future is dropped, is counted too.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};

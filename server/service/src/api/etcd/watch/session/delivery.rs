@@ -3,9 +3,14 @@
 //! A session serves the watchers of one stream. A watcher is *active* while the session reads the history for it. Watchers with the
 //! same filter share their events, which are built in batches of whole revisions.
 //!
-//! The events count against the node's memory budget for responses, `gate.answers()`. If that budget is exhausted, the session
-//! drops all unsent events. The watchers continue later from their current revisions. The budget's `room_for` and `begin` reserve memory
-//! temporarily, and `count` keeps encoded bytes reserved until the client has read them.
+//! The session calls `send_changes` with each part of the history that it has read:
+//!
+//! 1. `send_changes` selects the changes for each filter.
+//! 2. `next_batch` turns about `CHUNK_BYTES` of them into events, and adds the keys' previous values if the filter asks for them.
+//! 3. `send_batch` encodes the batch once, and sends it to each watcher with that filter.
+//!
+//! Each step reserves memory in the node's budget for responses, `gate.answers()`. If that budget is exhausted, the session drops all
+//! unsent events. The watchers continue later from their current revisions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -83,8 +88,9 @@ impl<B: Backend> Session<B> {
         let until = until.min(self.position + 1);
         // Watchers with the same filter and the same next revision get the same events.
         let mut ids_by_filter_and_start = BTreeMap::<(Arc<WatchFilter>, i64), Vec<i64>>::new();
-        // A read checks for compaction only at its first revision, `from`. A watcher that needs the check at a later revision is
-        // therefore skipped, until a read starts there.
+        // A new watcher that starts at a past revision must be cancelled if that revision is compacted (`needs_compaction_check`).
+        // A read of the history checks only its first revision, `from`. Such a watcher is therefore skipped until a read starts at
+        // its own revision.
         let active = self.watchers.active(from, until - 1);
         for (id, watcher) in
             active.filter(|(_, watcher)| watcher.next == from || !watcher.needs_compaction_check)
@@ -193,8 +199,8 @@ impl<B: Backend> Session<B> {
         };
         drop(reservation); // the encoded parts get their own reservation
         let (budget, event_count) = (self.gate.answers(), events.len() as u64);
-        // `Part::all` encodes the events as one or more messages. `encode` runs only if `room_for` grants a reservation, and holds
-        // that reservation until it returns.
+        // `Part::all` encodes the events as one or more messages. The reservation from `room_for` lasts only during the encoding.
+        // `budget.count` then keeps each message's bytes reserved until the client has read them.
         let encode = |_reservation| {
             Part::all(&events, filter.fragments, |bytes| {
                 budget.count(self.group, bytes)
@@ -245,8 +251,7 @@ impl<B: Backend> Session<B> {
             reservation: self.gate.answers().begin(group),
             rest,
         };
-        // `before_now` returns a key's previous version from memory. If a version is not in memory, the batch is completed on a
-        // thread that may read the store.
+        // `before_now` returns a key's previous version without blocking, and only if that version is in memory.
         let from_memory = batch.fill(|change| {
             if filter.prev_kv {
                 machine.before_now(group, change).ok_or(())
@@ -256,7 +261,7 @@ impl<B: Backend> Session<B> {
         });
         let (fits_budget, batch) = match from_memory {
             Ok(fits_budget) => (fits_budget, batch),
-            // A previous version is not in memory.
+            // A previous version is not in memory. `ask_on` completes the batch on a thread where `before` may read the store.
             Err(()) => {
                 self.gate
                     .ask_on(Lane::Watches, group, move |machine| {
