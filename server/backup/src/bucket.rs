@@ -69,9 +69,9 @@ impl Bucket {
         Ok((Arc::new(bucket), Closer { _sender: sender }))
     }
 
-    /// Returns the ids of the clusters that have a folder in this bucket.
+    /// Returns the ids of the clusters that have backups in this bucket.
     ///
-    /// "Directory" here is not a folder, but a cluster's metadata group. Its id identifies the cluster.
+    /// A cluster is identified by the id of its *directory*, the Raft group with its metadata. That id names the cluster's folder.
     pub fn directories(&self) -> Result<Vec<u64>, Error> {
         self.check_folder("")?;
         self.folders("")

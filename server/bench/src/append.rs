@@ -22,7 +22,7 @@ const STACK_BYTES: usize = 256 << 10;
 /// The writers start together, after this delay plus [`THREAD_DELAY`] for each thread that has to be spawned.
 const START_DELAY: Duration = Duration::from_millis(50);
 const THREAD_DELAY: Duration = Duration::from_micros(50);
-/// With [`Compaction::Steady`], a group compacts its log once per this many appends. It keeps the entries of that many recent appends.
+/// With [`Compaction::Steady`], a group compacts its log after every 64 appends, and keeps the entries of the last 64.
 const COMPACTION_PERIOD_APPENDS: u64 = 64;
 
 /// The parameters of one run of the append workload.
@@ -176,6 +176,7 @@ pub(super) fn run(
             spent: Counters::default(),
             bounds: Vec::new(),
         };
+        // `max_rounds` is the number of measured rounds of the busiest writer.
         let (mut first_error, mut max_rounds) = (None, 0);
         for thread in threads {
             match thread.join().expect("a thread that appends does not panic") {
@@ -194,8 +195,8 @@ pub(super) fn run(
         }
         first_error.map_or(Ok(()), Err)?;
         (measurement.time, measurement.log_bytes, measurement.spent) = window_result?;
-        // Each round of a writer needs its own sync, so the busiest writer's number of rounds is a lower bound for the syncs. The
-        // counter can be below that bound: a round counts if it ends within the window, even if its sync preceded the window.
+        // Each round of a writer needs its own sync, so the measured rounds took at least `max_rounds` syncs. The sync counter may
+        // show fewer, because a round that ends within the window may have had its sync before the window began.
         measurement.spent.syncs = measurement.spent.syncs.max(max_rounds);
         Ok(measurement)
     })

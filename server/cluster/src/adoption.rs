@@ -22,8 +22,8 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     let mut report = AdoptResponse::default();
     // The replicas on the new nodes, by group id and then by node id. A `Sighting` is a replica's own account of its group.
     let mut replicas_by_group = BTreeMap::<u32, BTreeMap<u32, &Sighting>>::new();
-    // A node's incarnation is the random id of its data directory. It tells apart two nodes that use the same node id. The map starts
-    // with the enrolled nodes. The loop adds each new node, and reports an id that the map already has with another incarnation.
+    // The incarnation of each enrolled or new node, by node id. An incarnation is the random id of a node's data folder. It tells
+    // apart two nodes that use the same node id.
     let mut incarnations: BTreeMap<u32, u64> = (catalog.nodes())
         .map(|node| (node.node_id, node.incarnation))
         .collect();
@@ -32,6 +32,7 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     for description in descriptions {
         let node = description.node.clone().unwrap_or_default();
         let id = node.node_id;
+        // The three cases: a node of another cluster, a second node with an id that is in use, and a node that is not enrolled yet.
         if description.directory_id != 0 && description.directory_id != directory_id {
             let obstacle = format!("node {id} belongs to another directory");
             report.obstacles.push(obstacle);
@@ -69,13 +70,13 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
     }
     names.retain(|name, groups| !name.is_empty() && groups.len() > 1);
     ports.retain(|port, groups| *port != 0 && groups.len() > 1);
-    let names = names
+    let name_conflicts = names
         .iter()
         .map(|(name, groups)| conflict_message("name", name, groups));
-    let ports = ports
+    let port_conflicts = ports
         .iter()
         .map(|(port, groups)| conflict_message("port", port, groups));
-    report.conflicts = names.chain(ports).collect();
+    report.conflicts = name_conflicts.chain(port_conflicts).collect();
     report.groups = u32::try_from(replicas_by_group.len()).unwrap_or(u32::MAX);
     report
 }
@@ -85,6 +86,7 @@ pub fn examine(catalog: &Catalog, descriptions: &[Description]) -> AdoptResponse
 fn name_or_port_obstacle(catalog: &Catalog, replica: &Sighting) -> Option<String> {
     let (id, name, port) = (replica.group_id, &replica.name, replica.port);
     let named = catalog.named(name).first().copied();
+    // A renamed or deleted group keeps its former name reserved until that group has logged the change.
     if let Some(other) = named.or_else(|| catalog.former_name_holder(name)) {
         return Some(format!(
             "group {id} has the name {name}, which belongs to the cluster's group {other}: change it with `multiraft group rename`"
@@ -112,17 +114,18 @@ fn group_id_obstacle(
     let (_, newest) = replicas
         .iter()
         .max_by_key(|(_, replica)| replica.configuration)?;
+    // `nodes` are the voters with data. `other_members` are the learners and witnesses.
     let members_of = |replica: &Sighting| -> BTreeSet<u32> {
         (replica.nodes.iter().chain(&replica.other_members).copied()).collect()
     };
     let newest_members = members_of(newest);
-    let recorded = catalog.group(id).map(|group| members(group).collect());
-    let mut others = replicas
+    let members_in_catalog = catalog.group(id).map(|group| members(group).collect());
+    let mut memberships = replicas
         .values()
         .map(|replica| members_of(replica))
-        .chain(recorded);
+        .chain(members_in_catalog);
     // Two memberships without a common member belong to different groups that happen to have the same id.
-    if let Some(other) = others.find(|other| other.is_disjoint(&newest_members)) {
+    if let Some(other) = memberships.find(|other| other.is_disjoint(&newest_members)) {
         return Some(format!(
             "the id {id} belongs to one group on the nodes {}, and to another on the nodes {}: for one of them, {REMEDY}",
             list(&newest_members),

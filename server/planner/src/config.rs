@@ -1,9 +1,8 @@
 //! The limits and thresholds of the planner, which decides which replicas move to which nodes.
 //!
-//! The planner *balances* the load, so that each node has its *share*: a part in proportion to its disk capacity. It also moves
-//! replicas off a disk that is too full, which is called *relief*. A disk's *fill* is the used fraction of its capacity.
-//!
-//! A group's *preferred leader* is the voter that should lead it. That voter follows from the group's id and its set of voters.
+//! The planner *balances* the load (the number of replicas, and their bytes), so that each node has its *share*: a part in proportion
+//! to its disk capacity. It also moves replicas off a disk that is too full, which is called *relief*. A disk's *fill* is the used
+//! fraction of its capacity.
 
 /// The maximum number of concurrent moves to one node.
 pub const RECEIVING_MOVES: usize = 32;
@@ -38,15 +37,16 @@ pub(crate) const BALANCE_END: f64 = 0.05;
 pub(crate) const TOLERATED_IMBALANCE_REPLICAS: f64 = 0.999;
 /// A node within this many bytes of its share counts as balanced, whatever the fractions above say.
 pub(crate) const TOLERATED_IMBALANCE_BYTES: f64 = (64u64 << 20) as f64;
-/// The maximum number of voter sets that are tried for a new group, to find a set whose preferred leader leads few groups.
+/// The maximum number of voter sets that are tried for a new group. The voter set and the group's id determine which voter should
+/// lead the group, so the planner looks for a set in which that voter leads few other groups.
 pub(crate) const LEADER_ATTEMPTS: u32 = 4;
 /// A node may exceed its share of leaders by this fraction, and still become the leader of a new group.
 pub(crate) const LEADER_SLACK: f64 = 0.02;
-/// The size limit, in voters, for the groups whose replicas are redistributed when the shares of the availability zones are
-/// calculated. A replica of a larger group counts towards the share of the zone that it is in.
+/// The largest group, in voters, whose replicas balancing divides among the availability zones. A replica of a larger group simply
+/// adds to the share of its current zone.
 pub(crate) const MAX_REDISTRIBUTED_VOTERS: usize = 9;
-/// The maximum number of a node's *predecessors*, the earlier nodes at its address, that are checked. The check keeps a group from
-/// getting two voters at one address.
+/// The maximum number of predecessors that are checked for one node. A node's *predecessors* are the earlier nodes at its address.
+/// The check keeps a group from getting two voters at one address.
 pub(crate) const MAX_PREDECESSORS: usize = 16;
 /// A preview of the moves (`Planner::plan`) simulates at most this many planner rounds, plus [`PLAN_ROUNDS_PER_GROUP`] for each group.
 pub(crate) const PLAN_ROUNDS: usize = 100;

@@ -76,8 +76,8 @@ impl Leaders {
 
     /// Returns the number of groups that have had a leader.
     fn elected_count(&self) -> usize {
-        let term_and_node = self.term_and_node.iter();
-        term_and_node
+        self.term_and_node
+            .iter()
             .filter(|term_and_node| term_and_node.load(Ordering::Relaxed) > 0)
             .count()
     }

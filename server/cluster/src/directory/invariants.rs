@@ -35,8 +35,8 @@ impl Directory {
         let is_distinct = members(group).all(|node| nodes.insert(node));
         require(is_distinct, "a node with two roles");
         if is_directory(id) {
-            // The record describes a directory's own Raft group. Each recovery of the directory creates a new such group, and
-            // exactly the current one must be live (not deleted).
+            // The record describes the directory's own Raft group, or an earlier one that a recovery of the directory has replaced.
+            // The current group must be live (not deleted), and the earlier ones must not.
             let is_current = catalog.directory() == Some(group);
             return require(is_live(group) == is_current, "not one directory");
         }
@@ -45,20 +45,21 @@ impl Directory {
         let successor = catalog.group(group.successor);
         require(group.successor == 0 || successor.is_some(), "no successor");
         // A tenant is the identity in a group's client certificates. A tenant has at most one live group, and passes to that
-        // group's successor.
-        let (directory, tenant) = tenant_of(group, cluster.directory_id);
+        // group's successor. It is identified by its own id, and by the id of the directory that created it.
+        let (tenant_directory, tenant) = tenant_of(group, cluster.directory_id);
         if is_live(group) {
-            let holder = catalog.of_tenant_from(directory, tenant);
+            let holder = catalog.of_tenant_from(tenant_directory, tenant);
             require(holder == Some(group), "a tenant with two groups");
-            // Only a group that was bootstrapped by hand (with an id below `FIRST_GROUP_ID`) can have the same name as another group.
-            let mut holders = catalog.named(&group.name).iter();
-            let is_name_unique =
-                holders.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
-            require(is_name_unique, "a name with two groups");
+            // Two groups may share a name only if one of them was bootstrapped by hand. Such a group has an id below `FIRST_GROUP_ID`.
+            let mut groups_with_name = catalog.named(&group.name).iter();
+            let is_name_allowed =
+                groups_with_name.all(|other| *other == id || id.min(*other) < FIRST_GROUP_ID);
+            require(is_name_allowed, "a name with two groups");
         } else if let Some(successor) = successor {
             require(successor.tenant_id == tenant, "half a replacement");
         }
-        // A purged group has no data, so it can neither move a replica nor have a `pending` entry to commit.
+        // A purged group is a deleted group whose replicas are erased. It can neither move a replica, nor commit the log entry that
+        // `pending` waits for (the entry that records a deletion, rename or replacement).
         if group.state() == State::Purged {
             let is_idle = group.r#move.is_none() && group.pending.is_none();
             require(is_idle, "work for a purged group");

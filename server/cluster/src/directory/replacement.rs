@@ -4,13 +4,13 @@
 //! The directory, which stores the records of all groups, carries out a replacement in these steps:
 //!
 //! 1. It records the new group, the *import*, under the name `restoring-ID`. The old group is the import's `predecessor`.
-//! 2. One node, the *importer*, receives the data. Further voters are added until the import has a quorum of its wanted voters.
+//! 2. One node, the *importer*, receives the data. Further nodes join until the import has a majority of its planned voters.
 //! 3. The import becomes the old group's `successor`. This *seals* the old group: it must refuse all clients.
 //! 4. The old group commits an entry to its own log that makes the seal take effect. That entry is called a *fence*.
-//! 5. One transaction deletes the old group, and gives its tenant to the import.
+//! 5. One transaction, the *swap*, deletes the old group and gives its tenant to the import.
 //!
 //! The client sends two requests: one for step 1, and one for step 3. A forced replacement (`Fencing::Forced`) skips steps 3 and 4:
-//! its second request performs step 5 at once.
+//! its second request performs step 5 at once. A normal replacement (`Fencing::Logged`) waits for the fence.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, Policy, ReplaceGroupRequest, Sighting};
@@ -51,7 +51,7 @@ pub(super) fn with_tenant_of(source: &GroupRecord, import: &GroupRecord) -> Grou
         labels: source.labels.clone(),
         policy: source.policy,
         authorities: source.authorities.clone(),
-        // A pending fence makes the import write its new name to its own log.
+        // `pending` makes a group commit a fence. The import's fence records its new name in its own log.
         pending: Some(import.pending.clone().unwrap_or_default()),
         ..import.clone()
     }
@@ -65,7 +65,7 @@ impl Directory {
         self.check_all_nodes_support("replace")?;
         let fencing = Fencing::from_force_flag(request.is_forced);
         let is_repeated = request.successor != 0 && old.successor == request.successor;
-        // The guards in the middle apply to both kinds of request.
+        // The first arms refuse or skip a request of either kind. The last two arms carry it out.
         match (request.importer, request.successor) {
             (0, 0) | (1.., 1..) => Err(Status::invalid_argument(
                 "name either an importer or a successor",
@@ -135,8 +135,8 @@ impl Directory {
         self.record_import(import, importer, |group| is_import_for(group, old))
     }
 
-    /// Creates the record of an import with its id, temporary name and first node. Purges the imports of earlier attempts, which
-    /// `is_leftover` selects.
+    /// Creates the record of an import with its id, temporary name and first node. `is_leftover` selects the imports of earlier
+    /// attempts. Their data is purged, and only a minimal record (a tombstone) of each remains.
     pub(super) fn record_import(
         &self,
         import: GroupRecord,
@@ -189,11 +189,13 @@ impl Directory {
         };
         self.check_import_quorum(import)?;
         let import = GroupRecord {
+            // The key-value revision with which the import takes over.
             first_revision: request.first_revision,
             ..import.clone()
         };
         if fencing == Fencing::Forced {
             let mut change = self.swap_groups(old, &import);
+            // Members of `old` that are down have not seen the swap, and may keep serving.
             change.response.warnings.extend(self.unfenced_warning(old));
             return Ok(change);
         }
@@ -209,7 +211,8 @@ impl Directory {
     /// Completes one replacement whose old group has logged its seal (step 5). The leader's periodic tick calls this. The swap of the
     /// two groups is a separate change, so that it is written in one transaction.
     pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
-        // A sighting is a report from a group's leader. It is not credible if a forced quorum recovery has left that leader out.
+        // A sighting is a report from a group's leader. `is_credible` rejects an outdated report, such as one from a leader that an
+        // operator has excluded from the group after a loss of quorum.
         let group_with_logged_seal = |sighting: &Sighting| {
             let old = self.catalog.group(sighting.group_id)?;
             let is_being_replaced = old.successor != 0 && is_live(old);
@@ -248,12 +251,14 @@ impl Directory {
         };
         let mut change = Change::of_group(old, replaced);
         change.groups.push(GroupRecord {
-            // The voters of a pinned group were placed by hand. In that case, the import keeps the number that `prepare_import` chose.
+            // `voters` is the planned number of voters. A pinned group has its members chosen by hand instead, so its import keeps
+            // the number that `prepare_import` derived.
             voters: if old.is_pinned {
                 import.voters
             } else {
                 old.voters
             },
+            // The nodes to which the operator has asked to move the group.
             destination: old.destination.clone(),
             ..with_tenant_of(old, import)
         });

@@ -8,10 +8,8 @@
 //! For ten minutes afterwards, the planner places no replica of the group on that node. The target node of a stalled replica move is
 //! avoided in the same way, so it is tracked here like a failed voter.
 //!
-//! One case takes a further step:
-//! 1. A group's leader cannot reach the node of a voter, and the directory's leader runs on that same node.
-//! 2. The report about the unreachable voter therefore never arrives.
-//! 3. The group's leader transfers its leadership to a voter that reaches both nodes.
+//! A report cannot arrive if the unreachable voter is on the same node as the directory's leader. That case is handled outside this
+//! module: the group's leader transfers its leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 
@@ -69,13 +67,14 @@ impl Directory {
     pub(super) fn update_planner_unfit(&mut self) {
         let mut entries = std::mem::take(&mut self.unfit);
         entries.retain(|&(group, node), unfit| {
+            // `record.nodes` has the group's voters.
             let record = self.catalog.group(group);
             let age = self.monotonic_now().saturating_sub(unfit.last_report_at);
             if record.is_some_and(|record| record.nodes.contains(&node)) {
                 age < REPORT_LIFETIME && self.is_up(node)
             } else {
                 // The node is not a voter: its failed replica was replaced, or a move to it has stalled. The group avoids the node for
-                // `AVOIDANCE_TIME`, unless a new move to that node has started anyway.
+                // `AVOIDANCE_TIME`, unless a new move to that node is under way. `is_undone` marks a move that is being rolled back.
                 let current_move = record.and_then(|record| record.r#move);
                 let is_move_target =
                     current_move.is_some_and(|current| current.to == node && !current.is_undone);
@@ -88,13 +87,14 @@ impl Directory {
         self.unfit = entries;
     }
 
-    /// Refuses a quorum recovery if a majority of the group's voters still works, and the recovery would leave out one of them. A
-    /// recovery forces a group that has lost its quorum to continue with fewer voters. Without this check:
+    /// Checks a quorum recovery, which forces a group that has lost its quorum to continue with fewer voters.
+    ///
+    /// The recovery is refused if a majority of the voters still works, and it would leave out a working voter. Without this check:
     /// 1. one member loses its links to the others;
     /// 2. the operator recovers the group on that member;
     /// 3. the others are removed from the group, and their acknowledged writes are lost.
     ///
-    /// `survivors` has the group and the nodes that the recovery would keep. The returned change is always empty.
+    /// `survivors` names the group, and the nodes that the recovery would keep. The check changes no record, so its `Change` is empty.
     #[doc(hidden)]
     pub fn check_recovery(&self, survivors: &Sighting) -> Result<Change, Status> {
         let record = self.catalog.find(&survivors.group_id.to_string())?;

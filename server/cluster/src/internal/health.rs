@@ -9,7 +9,7 @@
 //! - A step never blocks. An action that takes time returns its outcome as an [`Input`] of a later step.
 //! - All periods are measured in time and not in steps, so an additional step is harmless.
 //! - On a healthy node with idle groups, a step examines no group and returns no action.
-//! - A missing connection marks a peer as unhealthy. An open connection does not make up for failed calls or missing progress.
+//! - A peer without a connection is unhealthy. A connected peer can be unhealthy too, if its calls fail or it makes no progress.
 
 mod calls;
 mod disk_space;
@@ -95,7 +95,7 @@ pub enum Action {
     Transfer(GroupId, NodeId),
     /// Reject the entries that the leaders of these groups send, to save disk space. The set replaces any earlier set.
     Decline(Arc<BTreeSet<GroupId>>),
-    /// Announce these replicas to watchers as ready, although no leader has confirmed yet that they are members.
+    /// Announce these replicas to watchers as ready, without waiting any longer for their leaders to confirm them as members.
     Announce(Vec<GroupId>),
     /// Write a log line about a change of the node's health.
     Log(Change),
@@ -138,7 +138,7 @@ pub struct Health {
     leaderless: FirstSeenTimes<GroupId>,
     /// The time since which each replica with a leader has been replaying its log.
     replaying: FirstSeenTimes<GroupId>,
-    /// The time since which the node has seemed isolated. It counts as isolated after the settling time.
+    /// The time since which the node has seemed isolated. The node counts as isolated once this has lasted for `settling_time`.
     isolated_since: Option<Duration>,
     /// The time until which open client streams are moved to other members ([`Verdicts::is_evicting`]).
     evicts_until: Duration,
@@ -177,18 +177,14 @@ impl Health {
             failing_calls: observations.failing_calls.clone(),
             ..Verdicts::new(self.settings.node)
         };
+        // `unsettled` lists the replicas that are not in normal service.
+        let unsettled = &context.observed.unsettled;
         self.leaderless
-            .update(now, context.observed.unsettled.leaderless.iter().copied());
-        self.replaying.update(
-            now,
-            context
-                .observed
-                .unsettled
-                .replays_with_leader
-                .iter()
-                .copied(),
-        );
+            .update(now, unsettled.leaderless.iter().copied());
+        self.replaying
+            .update(now, unsettled.replays_with_leader.iter().copied());
 
+        // Each rule fills in its part of the verdicts, and may add actions. Later rules read the verdicts of earlier ones.
         self.evaluate_peers(context, &mut verdicts, &mut actions);
         self.evaluate_replicas(context, &mut verdicts);
         verdicts.behind = self.followers.step(context, &mut actions);
@@ -253,8 +249,8 @@ impl Health {
         // A replica is `Current` once it has caught up with a leader. A group that is still being created has had no leader to lose.
         let has_been_in_service =
             |(group, _)| observed.lookups.replica(group).standing == Standing::Current;
-        // Whether a leader that this node should hear from is missing. A node that is registered ("enrolled") in the directory, the
-        // cluster's metadata group, reports to the directory's leader periodically. It therefore expects responses from that leader.
+        // The directory is the cluster's metadata group. A node that is registered ("enrolled") there reports to the directory's leader
+        // periodically, so missing responses show that the node has lost contact with that leader.
         let has_lost_leader = || match observed.enrolment {
             // The node is not enrolled, so only its own replicas can show the loss of a leader.
             Enrolment::None => leaderless().any(has_been_in_service),
@@ -278,12 +274,13 @@ impl Health {
         }
 
         verdicts.healthy_peers = self.peers.healthy();
+        // A peer is *lossy* if the network path to it drops large packets. Such a peer does not count as reached.
         verdicts.lossy_peers = self.peers.lossy();
         verdicts.reached = &observed.connected - &verdicts.lossy_peers;
         verdicts.reached.insert(settings.node);
-        // A lossy path to a peer drops large packets. Heartbeats still pass, so a known leader does not rule out isolation.
+        // Heartbeats still pass a lossy path, so the node may be isolated although it knows a leader.
         let has_lossy_path = !verdicts.lossy_peers.is_empty();
-        // The node seems isolated if it and the peers that respond are a minority, and none of those peers knows a leader.
+        // A leaderless minority: this node and the peers that respond are no majority, and none of those peers knows a leader.
         let seems_isolated =
             (lacks_all_leaders || has_lossy_path) && self.peers.is_leaderless_minority();
         self.isolated_since = seems_isolated.then(|| self.isolated_since.unwrap_or(now));
@@ -305,13 +302,15 @@ impl Health {
                 continue;
             };
             let is_minority = !is_quorum(&members, |node| verdicts.reached.contains(&node));
-            // A peer may notice the loss of the leader later than this node, so only checks from an election timeout later count.
+            // A peer may notice the loss of the leader later than this node. Its response therefore counts only if the check was sent
+            // at least one election timeout after the loss.
             let checks_count_from = since + settings.election_time;
             let peer_knows_leader = self
                 .peers
                 .any_knows_leader(group, &members, checks_count_from);
-            // A replica is cut off if it knows no leader while the other members may still have one. Its client streams then end.
-            // Being in a minority is enough for that, except on an etcd member: etcd keeps its streams open in a minority.
+            // A leaderless replica is *cut off* if the other members may still have a leader. Its client streams then end. The
+            // evidence is a peer that knows a leader, or that this node reaches only a minority. An etcd member ignores the latter,
+            // because etcd keeps its streams open in a minority.
             let is_cut_off_as_minority = is_minority && !settings.is_etcd_member;
             if peer_knows_leader || is_cut_off_as_minority {
                 verdicts.cut_off.insert(group);
@@ -354,7 +353,7 @@ impl Health {
         if verdicts.declined.is_empty() && !self.last.declined.is_empty() {
             self.leadership.on_declining_ended(context.now);
         }
-        // `condition_as_member` is the state of the disk, except that a node that is isolated by lossy paths counts as failed.
+        // The condition is normally that of the disk. It is `Failed` if lossy paths isolate the node.
         let condition = verdicts.condition_as_member();
         let shifts = self
             .leadership

@@ -3,9 +3,11 @@
 use super::Keys;
 
 impl Keys {
-    /// Panics unless each key's history is ordered and has no obsolete change, and the index's totals match its changes.
-    /// A change is obsolete if a compaction has made it unreadable. `revision` is the group's newest revision. `swept_revision` is
-    /// the revision up to which obsolete changes were removed.
+    /// Panics if one of these rules is broken:
+    /// - The changes (puts and deletions) of each key are in order, and none is newer than `revision`, the group's newest revision.
+    /// - No key has a change that a compaction up to `swept_revision` makes obsolete. A *sweep* has removed those changes.
+    /// - A key's cached change is its newest change, and is not a deletion.
+    /// - The index's totals match its changes.
     pub(crate) fn check_invariants(&self, revision: i64, swept_revision: i64) {
         let mut counted = Self::default();
         for (name, key) in &self.by_name {

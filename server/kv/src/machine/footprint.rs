@@ -8,6 +8,8 @@
 //!
 //! An index is measured while it is built. Its size is not known earlier, because the store counts changes (puts and deletions) and
 //! not distinct keys.
+//!
+//! A `Slot` holds one group's in-memory state, including the byte counters that this module uses.
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering::Relaxed;
@@ -57,7 +59,7 @@ impl Inner {
     /// Records that the index being built takes `built_bytes` so far, and unloads other indexes if their memory is needed. Fails if
     /// the index still does not fit.
     ///
-    /// The error is transient: a read fails, and an entry waits for a later attempt.
+    /// The error is transient: a read fails, and a committed log entry is applied at a later attempt.
     ///
     /// The caller holds the lock of the group that it is loading. This call locks only groups that are already loaded, so two
     /// threads that build indexes cannot deadlock.
@@ -81,7 +83,7 @@ impl Inner {
     /// Returns the total that must fit into memory for this build to continue: the resident bytes of all groups, except those of
     /// smaller indexes that are also being built. If memory is short, those smaller builds abort at their next step.
     ///
-    /// Without that exception: 1. two indexes are being built, and only one fits; 2. both abort; 3. both start again, for ever.
+    /// The exception lets the largest build finish. Without it, two builds of which only one fits would both abort and restart forever.
     fn competing_bytes(&self, id: GroupId, built_bytes: u64) -> u64 {
         let slots = self.slots.read();
         let counted = slots.iter().filter_map(|(other, slot)| {

@@ -1,16 +1,17 @@
 //! A feed: the task that uploads ("ships") one group to the backup bucket during one term of leadership.
 //!
 //! The backup of a group is a *chain* of objects: one full copy (a *base*), followed by incremental uploads (*slices*). Each chain
-//! belongs to a *timeline*, which is one branch of the group's history. A new timeline begins when that history branches:
-//! - The group's disks were rolled back to earlier copies.
-//! - The group has had a *quorum recovery*, in which an operator makes it continue without the members that it has lost.
+//! belongs to a *timeline*, which is one branch of the group's history. The history branches if the group's disks are rolled back to
+//! earlier copies. It also branches at a *quorum recovery*, in which an operator makes the group continue without its lost members.
 //!
-//! The feed starts once the leader has applied an entry of its term, and the node has decrypted the newest backup of the cluster's
-//! metadata records. It first lists the bucket to find the end of the newest chain. If that chain matches the group's history, its
-//! end becomes the feed's *position*.
+//! A feed proceeds in these steps:
+//! 1. It waits until the node has decrypted the newest backup of the cluster's metadata records, and the leader has applied an entry
+//!    of its term.
+//! 2. It lists the bucket to find the newest chain. If that chain matches the group's history, its end becomes the feed's *position*.
+//! 3. It runs *rounds*. A round takes a *cut*, which is a consistent view of the group between two log entries. The round uploads the
+//!    changes between the position and the cut as a slice, and advances the position.
 //!
-//! The feed then works in *rounds*. A round takes a *cut*, which is a consistent view of the group between two log entries. It uploads
-//! the changes between the position and the cut as a slice. Two loops run the rounds, so that slices continue during a long base upload:
+//! Two loops run the rounds, so that slices continue during a long base upload:
 //! - The *slice loop* runs one round per backup interval. Its rounds never upload a base, but wake the base loop if one is due.
 //! - The *base loop* runs one round when it is woken. That round may also upload its cut as a base.
 //!
@@ -40,11 +41,12 @@ use self::listing::Listing;
 use super::Trigger::{self, Interval};
 use super::{SECOND, Shipper, sleep_until_next_period};
 
-/// A group above this size needs an additional semaphore permit to upload a base, or a slice that is over two intervals late.
+/// The size above which a group counts as large. Concurrent uploads of large groups have further limits: one for bases, and one for
+/// slices that are over two intervals late.
 const LARGE_BYTES: u64 = 8 << 20;
 /// The pause after a base, as a multiple of the time that its upload took.
 const BASE_PAUSE_FACTOR: u32 = 10;
-/// Upper bound for the pause after a base, in backup intervals. It applies only while `Feed::slices_are_blocked` is set.
+/// The longest that the base loop pauses while no slice can be uploaded (`Feed::slices_are_blocked`), in backup intervals.
 const MAX_BLOCKED_PAUSE_INTERVALS: u32 = 8;
 /// The number of time slots into which a timer's period is divided. The timers of the groups in one slot fire together.
 const TIMER_SLOTS: u32 = 256;
@@ -53,7 +55,7 @@ const TIMER_SLOTS: u32 = 256;
 pub(super) struct Feed {
     group: GroupId,
     pub term: Term,
-    /// The version of the group's state when this feed began.
+    /// The version of the group's state when this feed began. A version changes with each change of a key or a setting.
     first_version: Option<Version>,
     /// The timeline that the last listing chose. It changes only while `progress` is locked.
     timeline: Mutex<Timeline>,
@@ -66,7 +68,7 @@ pub(super) struct Feed {
     base_lock: Arc<tokio::sync::Mutex<()>>,
     /// Wakes the base loop.
     wake_base_loop: Notify,
-    /// Whether no slice can be uploaded until a `RoundKind::MayUploadBase` has run. The base loop then shortens its pause.
+    /// Whether slices must wait for a round that may upload a base. The base loop then shortens its pause.
     slices_are_blocked: AtomicBool,
     /// Whether `begin_chain` is still uploading the base of a new chain. Slices go on meanwhile, but cannot be restored yet.
     is_beginning_chain: AtomicBool,
@@ -83,7 +85,8 @@ pub(super) struct Feed {
 struct Progress {
     /// The end of the chain that the next slice continues. `None` if the feed knows no such chain.
     position: Option<Position>,
-    /// The last revision of a chain that may not belong to the group's history. No slice may continue that chain.
+    /// The last revision of the bucket's newest chain, if the listing could not prove that the chain belongs to the group's history.
+    /// No slice may continue such a chain. The revision only serves to detect a gap in the backup.
     unproven_end: Option<i64>,
     /// The version of the group's state at the last upload. An equal version means that there is nothing new to upload.
     version: Option<Version>,
@@ -107,7 +110,7 @@ enum RoundKind {
 }
 
 impl RoundKind {
-    /// Returns the kinds of data that the round's cut must be able to write.
+    /// Returns what the round needs from its cut: only the data of a slice, or also that of a base.
     fn streams(self) -> Streams {
         match self {
             Self::SliceOnly => Streams::Slice,
@@ -120,7 +123,8 @@ impl RoundKind {
 enum Outcome {
     /// The leader has applied no entry of its term yet. Its state may be older than the backup, or belong to another timeline.
     NotReady,
-    /// The backup has not advanced. It waits for a `RoundKind::MayUploadBase`, which either has yet to run or is still uploading.
+    /// No newer revision can be restored yet. The backup waits for a round that may upload a base: that round has not run, or is
+    /// still uploading.
     AwaitsBase,
     /// The bucket has the group up to this revision.
     Shipped(i64),
@@ -141,6 +145,7 @@ async fn acquire(permits: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 impl Feed {
     pub(super) fn new(group: GroupId, term: Term, first_version: Option<Version>) -> Arc<Self> {
         let mut marks = Marks::default();
+        // The backup counts as lagging until a round shows that the bucket is up to date.
         marks.note_behind(Time::now());
         Arc::new(Self {
             group,
@@ -197,6 +202,7 @@ impl Feed {
 
     /// Runs the slice loop, the base loop and the pruning, once the node has read the cluster's metadata records from the bucket.
     pub(super) async fn run(self: Arc<Self>, shipper: Arc<Shipper>) {
+        // `newest` is `None` until the node has read those records.
         if shipper
             .records_feed
             .newest
@@ -249,20 +255,21 @@ impl Feed {
                 Err(_) => (failures + 1, shipper.backoff(failures + 1)),
             };
             next_base_at = Instant::now() + pause;
-            // The loop may sleep through only a part of the pause. The check above enforces the remainder.
+            // The sleep is capped, so that blocked slices do not wait for the whole pause. For other wake-ups, the check of
+            // `next_base_at` above enforces the remainder.
             sleep(pause.min(MAX_BLOCKED_PAUSE_INTERVALS * shipper.settings.interval)).await;
         }
     }
 
     /// Periodically deletes the group's objects that the retention policy no longer needs.
     async fn prune(&self, shipper: &Arc<Shipper>) {
-        let keep = shipper.settings.keep;
+        let retention = shipper.settings.keep;
         let prune = || async {
             let permit = acquire(&shipper.large_transfers).await;
             let timeline = self.timeline();
             let pruning = shipper.with_archive(move |_, archive| {
                 let _permit = permit;
-                archive.thin_group(timeline, keep)
+                archive.thin_group(timeline, retention)
             });
             let pruned = pruning.await;
             let is_unreadable = pruned.as_ref().is_err_and(Error::is_unreadable);
@@ -272,7 +279,7 @@ impl Feed {
             self.needs_listing.store(true, SeqCst);
             pruned
         };
-        let lead_time = self.lead_time(keep.period());
+        let lead_time = self.lead_time(retention.period());
         shipper
             .prune_periodically(self.group, lead_time, prune)
             .await;
@@ -301,7 +308,7 @@ impl Feed {
         shipper: &Arc<Shipper>,
         trigger: Trigger,
     ) -> Result<Option<i64>, Error> {
-        // An operator's request lists the bucket again. A stopping node forces no listing.
+        // The trigger is an operator's request or the node's stop. Only a request forces a new listing of the bucket.
         self.needs_listing
             .fetch_or(trigger != Trigger::Stop, SeqCst);
         let mut kind = if trigger == Trigger::RequestForBase {
@@ -345,6 +352,7 @@ impl Feed {
         let progress = Arc::clone(&self.progress).lock_owned().await;
         let (now, version) = (Time::now(), machine.version_now(self.group));
         // The round can be skipped if the bucket has the current state (`is_uploaded`), and no other work is due (`is_idle`).
+        // `behind_since` is set until a round has confirmed that the bucket is up to date.
         let is_uploaded = progress.version.is_some() && progress.version == version;
         let is_idle = kind == RoundKind::SliceOnly
             && !(self.needs_listing.load(SeqCst) || self.has_failed_base.load(SeqCst))
@@ -358,12 +366,11 @@ impl Feed {
             }
             // The bucket has all changes, but the round has other work, such as a listing or a base.
             Some(_) => {}
+            // The bucket may lack changes. The lag counts from now, unless it began earlier.
             None => self.marks.lock().note_behind(now),
         }
-        let (permits, this) = (
-            (base_guard, large_permit, acquire(&shipper.uploads).await),
-            Arc::clone(self),
-        );
+        let permits = (base_guard, large_permit, acquire(&shipper.uploads).await);
+        let this = Arc::clone(self);
         // The closure runs on a thread that may block.
         let round = shipper.with_archive(move |shipper, archive| {
             let _permits = permits;
@@ -445,6 +452,7 @@ impl Feed {
             || position.is_base_due(shipper.settings.keep, Time::now());
         let uploads_base = is_base_due && kind == RoundKind::MayUploadBase;
         if uploads_base {
+            // The position counts the slices since the last base, to decide when the next one is due. This resets that count.
             position.on_base(shipment.bytes);
         } else if is_base_due {
             self.wake_base_loop.notify_one();
@@ -516,7 +524,8 @@ impl Feed {
             return Ok(None);
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
-        // The revision may have changed since the last sample. A new sample keeps a restore from treating that time as idle.
+        // The revision may have changed since the last sample in `marks`. Without a new sample, a restore would assume that the group
+        // had no change between that sample and the cut.
         // `is_thinned` says whether samples were dropped to limit their number.
         let (marks, is_thinned) = {
             let mut marks = self.marks.lock();

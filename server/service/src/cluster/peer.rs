@@ -1,7 +1,8 @@
 //! The client and the server of the gRPC service `Peer`, by which nodes talk to the directory, the cluster's metadata group.
 //!
-//! Each node sends periodic reports of its state to the directory's leader, and gets the changed records in return. It also submits
-//! requests to read or change the records, which are called orders.
+//! The directory stores a *record* of each node and each group, and every node keeps a copy of the records. Each node sends periodic
+//! reports of its state to the directory's leader, and gets the changed records in return. A node also submits *orders*, which are
+//! requests to read or change the records.
 //!
 //! The calls run through tunnels, which are HTTP/2 connections on the Raft port. A call to the local node needs no tunnel.
 //! `Agent`, the node's client of the directory, implements both sides.
@@ -97,7 +98,7 @@ impl Peer for Agent {
                 "the node belongs to another directory",
             ));
         }
-        // Term 0 tells the sender that this node is not the leader.
+        // `self.leader()` is `Some` only while this node leads the directory. Term 0 tells the sender that this node does not.
         let term = match self.leader() {
             Some(leader) => leader.serve_report(report).await,
             None => 0,
@@ -127,6 +128,7 @@ impl Peer for Agent {
         leader.execute(order).await.map(Response::new)
     }
 
+    /// Describes this node to a peer that wants to enrol it, or to recover the directory.
     async fn describe(
         &self,
         request: Request<DescribeRequest>,

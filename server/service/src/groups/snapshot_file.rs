@@ -21,6 +21,7 @@ pub fn write<T>(
     let mut out = BufWriter::new(&mut file);
     let outcome = write_backup(&mut out)?;
     out.into_inner()?;
+    // The checksum is computed by reading the file back.
     let (mut reader, mut hash) = (BufReader::new(file.reopen()?), Sha256::new());
     while !reader.fill_buf()?.is_empty() {
         hash.update(reader.buffer());

@@ -74,7 +74,7 @@ pub(crate) struct Connection {
     pub written: Arc<AtomicU64>,
     /// The client's certificate chain.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// Whether this is a peer's connection for forwarded calls.
+    /// Whether this is a tunnel: a connection on which another node forwards client calls.
     pub is_tunnel: bool,
     is_http2: bool,
     /// Bytes that were read from the stream and not passed on yet.
@@ -82,7 +82,7 @@ pub(crate) struct Connection {
     stream: Box<dyn Io>,
     /// Delays reads while the client sends too many frames.
     frame_limiter: Option<FrameLimiter>,
-    /// Splits bursts of HTTP/2 frames into batches.
+    /// Splits a burst of received HTTP/2 frames into batches, which are read one at a time.
     pacer: Option<Pacer>,
     /// Rewrites the invalid `:authority` headers that legacy clients send.
     escaper: Option<Escaper>,
@@ -123,12 +123,14 @@ impl Connection {
     /// the balance is negative. `tenants` holds the rate limit of each client address. Call this before the first read.
     pub fn limit_frame_rate(&mut self, balance: Arc<FrameBalance>, tenants: Arc<Tenants>) {
         if self.is_throttled {
+            // The connection starts with less credit.
             balance.on_throttled();
         }
-        let preface = self.is_http2.then_some(PREFACE.len());
+        let preface_length = self.is_http2.then_some(PREFACE.len());
         self.frame_limiter = Some(FrameLimiter::new(
             balance,
-            preface,
+            preface_length,
+            // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
             holder(self.from.ip()),
             tenants,
         ));
@@ -160,7 +162,8 @@ impl Connection {
             if self.escaper.is_none() || buf.filled().len() == start {
                 return Poll::Ready(Ok(()));
             }
-            // The bytes move from `buf` through the escaper into `buffered`. It stays empty until a frame is complete.
+            // The new bytes move from `buf` through the escaper into `buffered`. The escaper holds back an incomplete frame, in which
+            // case `buffered` stays empty and the loop reads again.
             self.escape(&buf.filled()[start..]);
             buf.set_filled(start);
         }
@@ -249,7 +252,6 @@ impl Listener {
         // This registers the pending handshake. `lost` completes if it is aborted in favour of newer ones.
         let mut pending_entry = self.slots.handshakes.admit(from.ip());
         let tls = self.certificates.as_ref().map(Certificates::acceptor);
-        // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
         let rate_limit_wait = self.connection_rate.pay(holder(from.ip()));
         let step_timeout = self.handshake_timeout;
         let handshaking = async move {
@@ -275,7 +277,8 @@ impl Listener {
         });
     }
 
-    /// Reserves a slot for a connection. A client that omits a requested certificate also counts against a smaller budget.
+    /// Reserves a slot for a connection. A client is *anonymous* if the port asks for a certificate and the client presents none.
+    /// Anonymous clients also count against a separate, smaller budget.
     fn take_slot(
         &self,
         Connection {
@@ -355,6 +358,7 @@ impl AsyncRead for Connection {
         let start = buf.filled().len();
         ready!(self.poll_fill(cx, buf))?;
         if let Some(pacer) = &mut self.pacer {
+            // `admit` returns how many of the new bytes fit into the current batch.
             let end = start + pacer.admit(&buf.filled()[start..]);
             // Keep the bytes beyond this batch for the next read.
             if end < buf.filled().len() {

@@ -68,7 +68,7 @@ pub async fn ask_for_members(
 
 /// Returns this member's Raft address from its stored membership, so that the member can advertise that address.
 ///
-/// Returns `None` if the settings name peer URLs to advertise, or if they name no peer listener.
+/// The stored address is used only if the settings have a peer listener but no peer URL to advertise. Otherwise the result is `None`.
 pub(super) fn stored_address(
     member: &EtcdMember,
     log: &LogDb,
@@ -77,6 +77,7 @@ pub(super) fn stored_address(
     if member.peer_ports.listeners.is_empty() || !member.peer_urls.is_empty() {
         return None;
     }
+    // The log stores an encoded description of each group, which includes the group's membership.
     let (_, stored) = log
         .descriptions()
         .into_iter()
@@ -95,6 +96,7 @@ impl Node {
         self.parts.log.groups().contains(&EtcdMember::GROUP) || self.was_removed()
     }
 
+    /// Whether this node has left the group, which continues on the other members.
     fn was_removed(&self) -> bool {
         self.parts.events.is_elsewhere(EtcdMember::GROUP)
     }
@@ -102,8 +104,8 @@ impl Node {
     /// Creates the node's replica of the group.
     pub async fn enter(&self, entry: Entry) -> Result<(), Status> {
         let (host, group) = (&self.parts.host, EtcdMember::GROUP);
-        // With `--force-new-cluster`, the transport starts isolated, to keep the node's former peers out. A node without the group
-        // has no former peers, so it needs no isolation.
+        // With `--force-new-cluster`, the transport starts isolated, to keep the node's former peers out. This node has no replica
+        // yet and thus no former peers, so the isolation ends.
         self.parts.transport.end_isolation();
         match entry {
             Entry::Found(members) => {
@@ -159,13 +161,13 @@ impl Node {
         let gate = &self.parts.gate;
         gate.startup_complete().await;
         // A restored database has a placeholder ("blank") key for signing tokens, which must be replaced by a random one.
-        let replaced = async {
+        let replace_key = async {
             let is_serializable = true;
-            // `barrier` returns the index that a read of the key must wait for.
+            // `barrier` returns the log index that must be applied before the signing key is read.
             let barrier = gate.barrier(EtcdMember::GROUP, is_serializable).await?;
             gate.replace_blank_key(barrier).await
         };
-        if let Err(status) = replaced.await {
+        if let Err(status) = replace_key.await {
             tracing::debug!(%status, "the next login checks the key of the tokens");
         }
     }

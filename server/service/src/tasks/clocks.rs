@@ -1,5 +1,5 @@
 //! Polls the clocks of some peers, so that a majority can correct a wrong local clock. The result is the
-//! [agreed time](multiraft_kv::clock), with which the node checks the expiry of tokens and certificates.
+//! [agreed time](multiraft_kv::clock). The node uses that time to check the expiry of tokens and certificates.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -37,9 +37,9 @@ struct Peer {
     reading: Option<Reading>,
 }
 
-/// Returns the response to a peer's poll. The response has the local time.
+/// Returns the response to a peer's poll, with the time of the local clock.
 ///
-/// The agreed time may come from another node's clock, so reporting it would give that clock several votes.
+/// The agreed time is not reported, because it may come from another node's clock, which would then get several votes.
 pub fn own() -> Clock {
     Clock {
         micros: clock::local().as_micros().try_into().ok(),
@@ -90,14 +90,15 @@ async fn poll_peers(node: &NodeParts, peers: &mut BTreeMap<NodeId, Peer>) {
 /// Chooses the peers to ask, connected ones first. Each node starts with the ids above its own, which spreads the requests in a
 /// large cluster.
 fn choose_peers(node: &NodeParts, connected: &[NodeId]) -> Vec<(NodeId, PeerAddress)> {
-    let (mut all, own) = (node.transport.peers(), node.about.node);
+    let (mut addresses, own_id) = (node.transport.peers(), node.about.node);
     let catalog = node.gate.backend().catalog();
     // The catalog has the records of the cluster's nodes. `Wish::Retired` marks a node that the operator has removed for good.
     let enrolled = catalog.nodes().filter(|it| it.wish() != Wish::Retired);
-    all.extend(enrolled.filter_map(|it| NodeId::new(it.node_id).zip(address(&it.raft_address))));
-    all.remove(&own);
-    let mut chosen = Vec::from_iter(all);
-    chosen.sort_by_key(|(id, _)| (!connected.contains(id), *id < own));
+    addresses
+        .extend(enrolled.filter_map(|it| NodeId::new(it.node_id).zip(address(&it.raft_address))));
+    addresses.remove(&own_id);
+    let mut chosen = Vec::from_iter(addresses);
+    chosen.sort_by_key(|(id, _)| (!connected.contains(id), *id < own_id));
     chosen.truncate(POLLED_PEERS);
     chosen
 }

@@ -102,8 +102,8 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
         // `complete` is the time up to which the bucket has all changes of the group.
         let complete_until = verdict.complete.filter(|_| is_live(group));
-        // A backup heartbeat is an object that a node writes to show that the backups of its idle groups are current. The
-        // group's backup has stopped if a running leader would by now have reported a later time than `complete_until`.
+        // Each node periodically uploads a backup heartbeat, which advances `complete_until` even for its idle groups. The group's
+        // backup has therefore stopped if the next heartbeat after `complete_until` is overdue.
         let heartbeats = &source.tenants.heartbeats;
         let has_stopped =
             complete_until.is_some_and(|it| heartbeats.is_overdue(it, verification.began));

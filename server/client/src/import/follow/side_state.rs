@@ -83,7 +83,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Returns a lease's TTL in the etcd, or `None` if the lease has ended there. Retries until a stop is requested.
+    /// Returns a lease's TTL in the etcd, or `None` if the lease has ended there. A failure is retried until a stop is requested.
     async fn source_lease_seconds(&mut self, id: i64) -> Result<Option<i64>, Error> {
         loop {
             let lookup = async {
@@ -173,6 +173,7 @@ impl Follower {
     /// Compacts the group as far as the etcd is compacted. The group would otherwise grow until it reaches its quota.
     pub(super) async fn compact(&mut self) -> Result<(), Error> {
         let link = self.source.connect().await?;
+        // The result is `None` if the etcd has no compaction beyond `self.compacted`.
         let source_compacted = link.compacted(self.compacted).await?;
         // A group that is behind can only be compacted up to its own revision.
         let revision = source_compacted
