@@ -1,6 +1,7 @@
 //! Records when a group reached each revision, so that a restore can translate a time into a revision.
 //!
 //! A *mark* is one pair of a time and a revision. The leader keeps its marks in memory until it uploads them to the backup bucket.
+//! It *samples* the group's revision periodically, and a sample with a new revision becomes a mark.
 
 use crate::object::Mark;
 use crate::time::Time;
@@ -16,6 +17,7 @@ pub struct Marks {
     pending: Vec<Mark>,
     /// The latest sample, even if its revision is not new.
     last_sample: Option<Mark>,
+    /// The time of the oldest change that the bucket may lack. `None` if the bucket is up to date.
     behind_since: Option<Time>,
     is_thinned: bool,
 }
@@ -64,7 +66,7 @@ impl Marks {
     fn thin(&mut self) {
         let (first, last) = (self.pending[0], self.pending[self.pending.len() - 1]);
         let span = last.millis.abs_diff(first.millis);
-        // The span has about `MAX_MARKS / 2` steps of this length at most, so about half of the space becomes free.
+        // This length divides the span into at most about `MAX_MARKS / 2` steps, so about half of the space becomes free.
         let step = (2 * span / MAX_MARKS as u64 + 1).next_power_of_two();
         let steps = self.pending[1..].chunk_by(|a, b| a.millis / step == b.millis / step);
         let kept = steps.map(|marks| marks[marks.len() - 1]);

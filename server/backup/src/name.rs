@@ -1,24 +1,33 @@
 //! The names of the objects in a backup bucket. They are relative to the cluster's folder.
 //!
-//! The bucket holds the records of the directory (the cluster's metadata group), the data of each group, and a heartbeat (a periodic
-//! progress report) of each node. A group's data consists of full copies (bases) and incremental uploads (slices).
+//! The bucket holds three kinds of objects. The numbers in the last path segment have 20 digits, so names sort numerically. A name
+//! of any other form is ignored.
 //!
+//! # A group's data (`Piece`)
 //! ```text
-//! records/GENERATION-REVISION-TERM-TIME
 //! groups/ID/TIMELINE/base/REVISION-INDEX-COMPACTED-TIME
 //! groups/ID/TIMELINE/slice/REVISION-INDEX-AFTER-TIME
+//! ```
+//! - A *base* is a full copy of a group. It has no history before the revision `COMPACTED`.
+//! - A *slice* is an incremental upload. It has the changes after the revision `AFTER`.
+//! - `REVISION` and `INDEX` are the key-value revision and the log index at which the object ends.
+//! - A *timeline* is one branch of a group's history. A new timeline begins when the group loses writes that the bucket already has.
+//!
+//! # The directory's records (`RecordsName`)
+//! ```text
+//! records/GENERATION-REVISION-TERM-TIME
+//! ```
+//! The *directory* is the cluster's metadata group. `GENERATION` packs two counters:
+//! - The lower 16 bits are the *generation*, which rises with each recovery of the directory.
+//! - The upper 16 bits are the records' timeline, which rises when the directory loses records that the bucket already has.
+//!
+//! A later timeline thus sorts last, even for a release that reads the whole field as the generation.
+//!
+//! # A node's heartbeat (`HeartbeatName`)
+//! ```text
 //! nodes/NODE-SLOT
 //! ```
-//! The numbers in the last path segment have 20 digits, so names sort numerically. Readers ignore any other name.
-//! `REVISION` and `INDEX` are the revision and the log index at which a base or a slice ends. A base has no history before the
-//! revision `COMPACTED`, and a slice has the changes after the revision `AFTER`.
-//!
-//! A *timeline* is one branch of a group's history. A new timeline begins when the group loses writes that the bucket already has.
-//!
-//! The directory's *generation* is a number that rises with each recovery of the directory. The records have a timeline too, which
-//! rises with each rollback of the directory ([`RecordsName::timeline`]). `GENERATION` holds both numbers: the timeline in its upper
-//! 16 bits, and the generation in its lower 16 bits. A later timeline therefore sorts last, even for a release that reads the whole
-//! field as the generation.
+//! A *heartbeat* is a node's periodic progress report.
 
 use std::fmt::{self, Display};
 
@@ -40,8 +49,10 @@ pub struct Timeline {
 }
 
 impl Timeline {
-    /// Returns the lowest possible timeline of a group in this term. Its number is the count of the group's quorum recoveries, each
-    /// of which raises the term by `TERM_LEAP`.
+    /// Returns the lowest timeline that a group can have in this term.
+    ///
+    /// Each forced recovery raises the term by the large step `TERM_LEAP`, so the term shows the number of recoveries. It does not show
+    /// rollbacks of the disks, after which the actual timeline may be higher.
     pub fn of_term(group: u32, term: u64) -> Self {
         Self {
             group,

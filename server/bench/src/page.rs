@@ -169,7 +169,7 @@ pub(super) fn panels(axis: Axis, charts: &[(&str, [Curve; 2]); 3]) -> Result<Str
 fn draw(
     area: &DrawingArea<SVGBackend<'_>, Shift>,
     title: &str,
-    Axis(axis): Axis,
+    Axis(x_label): Axis,
     legend: SeriesLabelPosition,
     curves: &[Curve],
 ) -> Result<(), Box<dyn std::error::Error>> {
@@ -191,7 +191,7 @@ fn draw(
     let font = ("sans-serif", LABEL_PIXELS);
     chart
         .configure_mesh()
-        .x_desc(axis)
+        .x_desc(x_label)
         .label_style(font)
         .x_label_formatter(&|x| format!("{x:.0}"))
         .y_label_formatter(&|value| tick_label(*value))

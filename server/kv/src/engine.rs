@@ -70,11 +70,12 @@ impl StateMachine for KvMachine {
     }
 
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
-        // This is the group's current size, which is read without blocking.
+        // The group's current size serves as the estimate. Reading it does not block.
         self.bytes_now(group)
     }
 
     fn small_snapshot_bytes(&self) -> u64 {
+        // The engine handles the snapshots of many groups at once if they are below this size.
         self.small_group_bytes()
     }
 
@@ -94,8 +95,8 @@ impl StateMachine for KvMachine {
                 "this member has the alarm CORRUPT",
             )));
         }
-        // A snapshot lacks the leases' ages (the times since their last renewals). The leader must log them again, so that the
-        // snapshot's receiver gets them.
+        // A snapshot lacks the leases' ages (the times since their last renewals). The leader must therefore write the ages to
+        // the Raft log again (a "lease checkpoint"), so that the snapshot's receiver gets them.
         self.request_lease_checkpoint(group);
         Ok(Box::new(view))
     }

@@ -3,9 +3,19 @@
 //!
 //! A group's *index* is an in-memory map from each key to the revisions of its changes (puts and deletions).
 //!
-//! A read has two phases. Under the group's lock, it finds in the index which change of each key is visible at the read's
-//! revision, and takes a consistent view of the store. After releasing the lock, it fetches from that view the changes that are
-//! not in memory.
+//! A read has two phases:
+//! 1. Under the group's lock, it finds in the index which change of each key is visible at the read's revision. `select` does this at
+//!    once, and `FoundKeys::begin` and `advance` do it in steps. The caller also takes a consistent view of the on-disk store.
+//! 2. Without the lock, it builds the result (`build_response`, `part` or `all`). The callback `fetch` reads from that view the changes
+//!    that are not in memory.
+//!
+//! The index has the keys in order, but not their values. A request's `limit` thus applies at one of three points:
+//!
+//! | Request | Keys collected in phase 1 | Keys fetched in phase 2 |
+//! |---|---|---|
+//! | Ascending by key, without filters | The first `limit` | All collected keys |
+//! | Descending by key, without filters | All | The last `limit` |
+//! | With filters, or with a sort order for another field | All | All; the limit applies after filtering and sorting |
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -119,7 +129,8 @@ impl FoundKeys {
         check_range(request)?;
         let max_keys = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
-            // If the keys are sorted after fetching, one extra key shows whether the response must set `more`.
+            // Only the first `limit` keys are needed. A request with a sort target but no sort order collects one extra key, which shows
+            // after the sort whether the response must set `more`.
             Ok(limit) if limit > 0 && !must_collect_all_keys(request) => {
                 limit.saturating_add(usize::from(filters_or_sorts_after_fetch(request)))
             }
@@ -175,8 +186,9 @@ impl FoundKeys {
         bytes.sum()
     }
 
-    /// Returns a lower bound for the read's memory, between two calls of `advance`. Each found key counts as an empty
-    /// `KeyValue` of the response. If the response may omit keys, only the memory of `changes` counts.
+    /// Returns a lower bound for the memory that the read will need for the keys that `advance` has found so far.
+    ///
+    /// Each key takes at least one `KeyValue` in the response. If the response may omit keys, only the list `changes` is certain.
     pub fn min_memory_so_far(&self, request: &RangeRequest) -> usize {
         if may_omit_keys(request) {
             return self.changes.capacity() * size_of::<VisibleChange>();
@@ -243,6 +255,7 @@ impl FoundKeys {
                 break;
             }
         }
+        // Without a limit, `remaining_limit` is zero or negative, which also means "no limit" in the next request.
         let is_limit_reached = request.limit > 0 && remaining_limit <= 0;
         let next_request = next_key
             .filter(|_| !is_limit_reached)
@@ -274,6 +287,7 @@ impl FoundKeys {
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
+        // A change is free if it has not made the response grow, as when a filter has rejected it.
         let fits = |change: &Change, added_bytes| added_bytes == 0 || budget.try_spend(change);
         Ok(self
             .build_response_while(fits, request, header, fetch)?
@@ -320,7 +334,8 @@ impl FoundKeys {
                 if drops_values_early {
                     drop_value(&mut kv);
                 }
-                // `freed_bytes` is the memory of the keys that earlier sorts have dropped. A new key reuses it, and adds only the rest.
+                // `freed_bytes` is the memory of the keys that earlier sorts have dropped. A new key reuses that memory first: with 30
+                // freed bytes, a key of 100 bytes adds only 70.
                 added_bytes = size(&kv).saturating_sub(freed_bytes);
                 freed_bytes -= size(&kv) - added_bytes;
                 kvs.push(kv);
@@ -388,7 +403,7 @@ fn may_omit_keys(request: &RangeRequest) -> bool {
 
 /// Whether the first phase must collect every key of the range, because the limit applies only after a filter or a sort.
 ///
-/// A request with a sort target but no sort order does not count: etcd then applies the limit first, and sorts afterwards.
+/// A sort target alone, without a sort order, does not require all keys: etcd then applies the limit first, and sorts afterwards.
 fn must_collect_all_keys(request: &RangeRequest) -> bool {
     let is_by_key = request.sort_target == SortTarget::Key as i32;
     let is_ordered = request.sort_order != SortOrder::None as i32;

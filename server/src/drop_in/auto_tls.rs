@@ -1,7 +1,7 @@
 //! Creates the self-signed certificates with which `multiraft etcd` implements etcd's flags `--auto-tls` and `--peer-auto-tls`.
 //!
-//! A certificate is generated at a staging path, and then moved to the path that etcd uses. Release 0.1.2 of multiraft left it at
-//! the staging path. A complete pair that is found there is therefore reused.
+//! A certificate is generated at a staging path, and then moved to the path that etcd uses. Release 0.1.2 of multiraft used the
+//! staging path as the final one. A certificate that is found there together with its key (a complete pair) is therefore reused.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,9 @@
 //! Collects the etcd settings of `multiraft etcd` from the command line, the environment and the configuration file.
 //!
 //! As in etcd, a flag overrides an environment variable, and a configuration file replaces both.
+//!
+//! The module `table` lists the known flags. A *handled* flag is one that is used or refused; all others are accepted and ignored. A
+//! *switch* is a boolean flag.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -107,7 +110,7 @@ impl Flags {
         Ok(())
     }
 
-    /// Replaces etcd's own settings with those of `--config-file`, and refuses the unsupported ones.
+    /// Replaces etcd's own settings with those of `--config-file`, if that flag is given. Then fails if a setting is unsupported.
     pub(super) fn with_file(mut self) -> Result<Self, String> {
         if let Some(path) = self.values.remove("config-file") {
             let outside_file = std::mem::take(&mut self.values);

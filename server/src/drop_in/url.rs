@@ -10,8 +10,8 @@ use multiraft_transport::socket;
 
 use super::flags::Flags;
 
-/// An `http` or `https` URL with a port and no path, or the URL of a Unix socket. [`socket`] defines how a socket's path is stored
-/// in `host`.
+/// An `http` or `https` URL with a port and no path, or the URL of a Unix socket. For a Unix socket, `host` encodes the path (see
+/// [`socket`]).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Url {
     pub host: String,

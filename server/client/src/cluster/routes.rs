@@ -53,8 +53,8 @@ pub(crate) async fn find_replica_via(
 /// Returns the nodes that have a replica of a group, or are getting one.
 fn replica_nodes(group: &GroupRecord) -> impl Iterator<Item = u32> {
     // A move is a change of the group's voters that is in progress. `to` is the node that the move adds, or 0 if it adds none.
-    // `nodes` lists the voters with data, and `other_members` the learners and the witnesses (voters without data).
     let move_target = group.r#move.map(|step| step.to).filter(|node| *node != 0);
+    // `nodes` lists the voters with data. `other_members` lists the learners and the witnesses (voters without data).
     group
         .nodes
         .iter()

@@ -1,16 +1,19 @@
 //! Rebuilds a group's state at one revision, the restore point, from the streams of the continuous backup.
 //!
 //! The streams are a *base*, which is a full copy, and the *slices* that follow it, which hold later changes (see `slice`). Merging
-//! them is called a *join*. The backup's restore and verification code calls this module.
+//! them is called a *join*. A restore has four steps, and a verification of the backup needs only the first two:
+//! 1. `Join::add` reads the base, and then each slice. The index of keys stays in memory, and the values go to a scratch file.
+//! 2. `Join::check` verifies that the streams are complete and intact.
+//! 3. `Join::finish` selects the changes that the restored state keeps.
+//! 4. `Joined::write_to` copies those changes from the scratch file into an etcd database.
 //!
-//! Only the index of keys is in memory. The values go to a scratch file, which is read twice to write an etcd database.
+//! A stream has two kinds of rows:
+//! - The *changes* of keys are the puts and deletions. Each has a revision.
+//! - The *settings* are the leases, users, roles, alarms, options and the group's name. They have no revisions, and a stream holds only
+//!   the settings that applied at its end. For a restore point within a slice, the join must thus choose between two versions: those
+//!   of the previous stream, and those of the slice.
 //!
-//! A stream has two kinds of rows: the *changes* of keys (puts and deletions), and the *settings* (leases, users, roles, the name,
-//! alarms and options). The settings have no history. A stream holds only those at its end, so the settings at a restore point within
-//! a slice are chosen from the slice's two ends.
-//!
-//! A stream may come with a *digest*, which verifies the join. The digest is the sum of the hashes of all changes that the group had
-//! at the stream's end, without those that a compaction had removed.
+//! A stream may come with a *digest*: the sum of the hashes of all changes that the group still stored at the stream's end.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Seek, Write};
@@ -44,7 +47,7 @@ pub enum Ending {
     /// The stream ends at or before the point. Its settings replace the earlier ones.
     Before,
     /// The stream's last revision is the point. Its settings may still be newer than the point, because a change of settings creates
-    /// no revision. The stream is treated like `Before`, or like `After` if it disables authentication.
+    /// no revision. They replace the earlier settings, except that a stream which disables authentication is treated like `After`.
     AtRevision,
     /// The stream ends after the point.
     After,
@@ -73,8 +76,9 @@ struct Spooled {
 
 /// The data for verifying a join against a stream's digest.
 ///
-/// The digest omits the changes that the group had compacted, while the join's index keeps all changes. If the streams are intact, the
-/// difference between the two sums is exactly what the same compaction would remove from the index.
+/// The join's index keeps every change, while the digest lacks the changes that the group's compactions have removed. The index's sum of
+/// hashes therefore exceeds the digest. If the streams are intact, that excess equals the sum of the changes that a compaction at
+/// `compacted` would remove from the index.
 #[derive(Clone, Copy)]
 struct DigestCheck {
     /// The group's compacted revision at the end of the stream.
@@ -124,8 +128,10 @@ fn auth_rows(rows: &Rows) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
 /// Returns the settings for a restore point within a slice, from those at the slice's start and end. The result has the leases of both,
 /// and all other settings of the start.
 ///
-/// If the slice enables authentication, the other settings come from its end instead. Without this rule: 1. a client runs
-/// `auth enable`; 2. it puts a secret within the same slice; 3. a restore to that revision shows the secret to everyone.
+/// If the slice enables authentication, the other settings come from its end instead. Without this rule:
+/// 1. A client runs `auth enable`.
+/// 2. It puts a secret within the same slice.
+/// 3. A restore to that revision shows the secret to everyone.
 fn settings_within_slice(at_start: Rows, at_end: Rows) -> Rows {
     let enables_auth = is_auth_enabled(&at_end) && !is_auth_enabled(&at_start);
     let (chosen, mut merged) = if enables_auth {
@@ -169,6 +175,8 @@ impl Join {
         if previous_end.is_none() && self.point < state.compacted {
             return Err(invalid(format!("revision {} is compacted", self.point)));
         }
+        // `newest` is the last revision so far, for the check that a slice has no gap. It stays `None` for the base, in which compaction
+        // may have left gaps.
         let (mut newest, mut settings) = (previous_end, Rows::new());
         while let Some(row) = reader.next()? {
             if row.kind == RowKind::Setting {
@@ -181,7 +189,6 @@ impl Join {
             if previous_end.is_some_and(|end| revision.main <= end) {
                 continue;
             }
-            // A slice must continue the earlier streams without a gap. A base may have gaps from compaction, so `newest` stays `None`.
             if let Some(newest) = &mut newest {
                 if revision.main - 1 > *newest {
                     return Err(invalid(format!("revision {} is absent", *newest + 1)));
@@ -278,8 +285,10 @@ impl Join {
         Ok(())
     }
 
-    /// Whether the streams, followed by the changes in `cut` (a point-in-time view of the live group), produce that group's digest.
-    /// If so, the live group continues the history in the backup.
+    /// Whether the live group continues the history in the backup.
+    ///
+    /// `cut` is a point-in-time view of the live group, with its recent changes and its digest. Those changes are added to the join,
+    /// which must then have the same digest.
     pub fn leads_to(mut self, cut: &Cut) -> io::Result<bool> {
         cut.each_change(|change| self.add_change(change.revision, change.row()))?;
         Ok(cut.digest == Some(self.keys.sum_when_compacted(None, cut.compacted()).0))
@@ -298,7 +307,7 @@ impl Join {
                 .binary_search_by_key(&revision, |row| row.revision);
             let row = &mut self.spooled[at.expect("each change up to the point is spooled")];
             row.is_kept = true;
-            // The key's lease is recreated if the settings lack it.
+            // The key's lease is recreated if the settings lack it. A lease id of 0 means that the key has no lease.
             if row.lease != 0 {
                 let lease = Setting::Lease {
                     id: row.lease,
@@ -341,6 +350,7 @@ pub struct Joined {
 impl Joined {
     /// Writes the state as an etcd database, without the trailing SHA-256.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        // The first pass computes the layout of the bbolt file, and the second pass writes the file.
         let layout = bolt::measure(&mut io::sink(), |buckets| fill(self, buckets))?;
         bolt::write(out, layout, |buckets| fill(self, buckets))
     }

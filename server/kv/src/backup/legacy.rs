@@ -82,12 +82,11 @@ pub fn import(
     bump: u64,
     out: &mut dyn SnapshotOut,
 ) -> io::Result<(Imported, Checksum)> {
-    // `least` is a lower bound for the revision to which `amount` is added; 0 means none.
     let (amount, least) = (bump, 0);
     import_bumped(file, Bump { amount, least }, out)
 }
 
-/// Works like [`import`], but `bump` also has a lower bound for the revision to which its amount is added.
+/// Works like [`import`], but adds `bump.amount` to the larger of the backup's revision and `bump.least`.
 #[doc(hidden)]
 pub fn import_bumped(
     file: impl Read,

@@ -8,7 +8,8 @@
 //! 1. `KvMachine::reach` extracts the request's *reach*: the key ranges, leases and users that it touches. A cheap request has none.
 //! 2. `KvMachine::work` *counts* the work: it walks those ranges in the group's in-memory index of keys, and reads no values.
 //!
-//! The unit of work is the *visit* of one key (`Work::looks`).
+//! The result is a `Work`. Its field `looks` counts *visits*: one visit is the cost of looking at one key in the index. Its other fields
+//! count the deleted keys, and the bytes that are read or copied.
 
 use std::cell::Cell;
 use std::sync::atomic::Ordering;
@@ -43,7 +44,8 @@ const VISITS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 const VISITS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one such read.
 const MAX_UNCOUNTED_READS: usize = 1;
-/// Keys of at most this length reach `MAX_DELETED_KEYS` before they can exceed `MAX_DELETED_BYTES`.
+/// The maximum length of a *short* key. A deletion is limited in its number of keys (`MAX_DELETED_KEYS`) and in their total length
+/// (`MAX_DELETED_BYTES`). Short keys always reach the first limit before they exceed the second.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// The number of copies of a deleted key's name that are in memory until the deletion is stored.
 const KEY_COPIES: u64 = 3;
@@ -68,6 +70,7 @@ pub struct Reach {
 #[derive(Debug, Clone)]
 struct Range {
     key: Bytes,
+    /// etcd's `range_end`, which is empty for a single key.
     end: Bytes,
     /// The revision that is read, or [`NEWEST_REVISION`].
     at: i64,
@@ -77,7 +80,8 @@ struct Range {
 /// How a request uses the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyUse {
-    /// The keys are read from the index, and the values of the first `max_values` are returned. Responses have their own size limit.
+    /// The keys are visited, and the values of the first `max_values` keys are returned. Those values cost no visits, because responses
+    /// have their own size limit.
     Return { max_values: u64 },
     /// The values of the last `limit` keys are returned. The count visits keys in ascending order, so it does not know which are the
     /// last. It estimates their size as `limit * largest`, but at most `total`.
@@ -96,7 +100,8 @@ enum KeyUse {
     Copy,
 }
 
-/// A function that runs its argument, one step of a count, under the group's read lock.
+/// A function that provides access to the group for one step of a count. It gets the step as a closure, and calls that closure under
+/// the group's read lock. A count works in steps so that the lock can be released between them.
 type WithGroup<'a> = &'a dyn Fn(&mut dyn FnMut(&Group)) -> Result<(), KvError>;
 
 impl KvMachine {
@@ -126,7 +131,7 @@ impl KvMachine {
     pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
-        // An empty `end` means a single key, whose visit is not worth counting.
+        // The visit of a single key is not worth counting.
         reach.ranges.retain(|range| !range.end.is_empty());
         for range in &mut reach.ranges {
             range.usage = KeyUse::Return { max_values: 0 };
@@ -140,8 +145,8 @@ impl KvMachine {
 
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
-        // A lease may have `MAX_DELETED_KEYS` keys, with `MAX_DELETED_BYTES` in total. If the whole group has fewer keys than that, only
-        // a long key can make a lease exceed a limit. The attachments of short keys then need no check.
+        // A lease's expiry deletes all its keys, so the two limits of a deletion also apply to each lease. In a group with fewer than
+        // `MAX_DELETED_KEYS` keys, only a long key can make a lease exceed a limit. The attachments of short keys then need no check.
         if !reach.lease_attachments.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.lease_attachments.retain(|(_, key)| is_long(key));
@@ -313,6 +318,7 @@ impl Reach {
     }
 
     /// Counts the work in steps, each of which `with_group` runs under the group's lock. Fails as soon as a limit is exceeded.
+    /// `budget` has the limits for deletions, which depend on the node's memory.
     fn count(&self, budget: Budget, with_group: WithGroup<'_>) -> Result<Work, KvError> {
         let mut initial_counter = Ok(WorkCounter::default());
         with_group(&mut |group| initial_counter = self.count_leases_and_auth(group))?;
@@ -347,7 +353,10 @@ impl Reach {
             };
             // A key that is already attached to the lease does not make it grow.
             if group.leases.get(*id).is_some_and(is_full)
-                && group.keys.get(key).is_none_or(|key| key.lease != *id)
+                && group
+                    .keys
+                    .get(key)
+                    .is_none_or(|existing| existing.lease != *id)
             {
                 return Err(Refusal::LeaseFull);
             }
@@ -388,9 +397,10 @@ impl WorkCounter {
         usage: &mut KeyUse,
     ) -> Option<Box<[u8]>> {
         let (mut keys, work) = (group.keys.range(span), &mut self.work);
-        for (name, key) in keys.by_ref().take(STEP_KEYS) {
+        for (name, history) in keys.by_ref().take(STEP_KEYS) {
             work.looks += 1;
-            let Some(bytes) = key.bytes_at(at) else {
+            // `bytes` is the stored size of the key with its value. A key that did not exist at that revision costs only the visit.
+            let Some(bytes) = history.bytes_at(at) else {
                 continue;
             };
             if matches!(usage, KeyUse::Delete { .. }) {

@@ -38,8 +38,9 @@ pub(super) fn is_light(group: &Group, entry: &Entry) -> bool {
     }
 }
 
-/// Whether the newest value of a key can be read without the disk. A write caches its value, so the result stays true if an earlier
-/// operation of the same transaction writes the key.
+/// Whether the newest value of a key can be read without the disk.
+///
+/// An earlier operation of the same transaction may still overwrite the key. That needs no check, because a write caches its value.
 fn is_in_memory(group: &Group, name: &[u8]) -> bool {
     let live = group.keys.get(name).filter(|key| key.is_live());
     live.is_none_or(|key| group.cached_change_of(Some(key), key.modified).is_some())

@@ -1,14 +1,16 @@
 //! Reserves disk space for the store's writes, and retries work that fails for lack of space or file descriptors.
 //!
 //! The store shares its disk with the Raft log. An [`Account`] tracks the free space, and a [`Claim`] on it keeps bytes reserved
-//! until the claim is dropped. Work of a lower `Priority` must leave more space free, so it is refused first as the disk fills.
+//! until the claim is dropped.
+//!
+//! Each kind of work has a `Priority`, and each priority has a *floor*: the free space that such work must leave. Work of a lower
+//! priority has a higher floor, so it is refused first as the disk fills.
 //!
 //! The store has two kinds of writes:
-//! - A *checkpoint* writes a group's in-memory changes. On a full disk, entries are applied in memory up to a limit, and applying
-//!   then waits for free space.
+//! - A *checkpoint* writes a group's in-memory changes. While the disk is full, those changes pile up in memory. Once they reach
+//!   their memory limit, no further entries are applied until space is free.
 //! - A *rewrite* merges files or copies their live rows. It needs space before it frees any, so all rewrites together may use only
-//!   [`Account::room_to_rewrite`] bytes, and some may have to wait. A `RewriteReservation` is a claim that also counts towards
-//!   that limit.
+//!   [`Account::room_to_rewrite`] bytes, and some may have to wait.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -33,7 +35,7 @@ const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// The store's disk space reservations, and the state of its retries.
 pub(crate) struct Space {
     dir: PathBuf,
-    /// Set when a checkpoint fails for lack of space. Cleared by the next checkpoint that does not, or by `measure` once space is free.
+    /// Whether the last checkpoint has failed for lack of space. `measure` clears the flag once space is free.
     is_full: AtomicBool,
     pub account: Arc<Account>,
     /// Whether the node is stopping, which ends all retries.
@@ -46,7 +48,7 @@ pub(crate) struct Space {
     rewrite_ended: Condvar,
 }
 
-/// The space that is reserved for one rewrite until this is dropped.
+/// The disk space of one rewrite: a claim that also counts towards the limit for all rewrites. Dropping it releases the space.
 #[must_use]
 pub(super) struct RewriteReservation<'a> {
     space: &'a Space,
@@ -83,7 +85,7 @@ impl Space {
     /// Reserves the space for a write of this size. Fails if it would fill the disk, which the log shares.
     pub fn reserve_for_write(&self, bytes: u64) -> Result<Claim, StoreError> {
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        // `Accepted` is the highest priority: the entries whose changes are written here are in the log already.
+        // This write stores the changes of entries that the log has already accepted. It has the highest priority, whose floor is zero.
         let claim = self.account.claim(Priority::Accepted, bytes);
         claim.map_err(|_| StoreError::Full)
     }
@@ -119,8 +121,7 @@ impl Space {
         self.rewrite_queue.is_locked()
     }
 
-    /// Fails if less than half of the disk's *reserve* is free. The reserve is no reservation: it is the minimum free space (the *floor*)
-    /// that ordinary log entries must leave.
+    /// Fails if the free space is below half of the floor of ordinary log entries. The account calls that floor the *reserve*.
     pub fn check_reserve(&self) -> Result<(), StoreError> {
         self.check_free(self.account.floor(Priority::Entries) / 2)
     }

@@ -4,11 +4,14 @@
 //! A call and its request's memory are counted from the first header until the last byte of the response is sent. Each call needs a
 //! *slot* in a budget of open calls, and is refused if none is free.
 //!
-//! [`ConnectionUsage::monitor`] checks the connection at a fixed interval, the *period*. It finds unread responses through
-//! *tokens*, which are empty `Arc`s that serve only as reference counts:
+//! [`ConnectionUsage::monitor`] checks the connection at a fixed interval, the *period*. It measures how long responses stay unread
+//! with *tokens*, which are empty `Arc`s that serve only as reference counts:
 //! 1. Each period has its own token.
 //! 2. A response holds a clone of the current token while it waits for the client.
 //! 3. A past period's token that is still alive therefore shows that a response from that period is unread.
+//!
+//! Each call also updates the connection's *balance*, which is the credit of a rate limit (see [`super::address`]). A call that counts
+//! against a Raft group's own rate limit ("is charged to a group") earns credit. Other work, such as a malformed call, costs credit.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -59,7 +62,7 @@ pub(crate) struct ConnectionBudgets {
 
 /// The resource usage of one connection.
 pub(crate) struct ConnectionUsage {
-    /// The credit balance that limits work which no group is charged for, such as malformed calls. See [`super::address`].
+    /// The connection's rate limit credit, counted in HTTP/2 frames.
     pub balance: Arc<FrameBalance>,
     from: IpAddr,
     budgets: Arc<ConnectionBudgets>,
@@ -143,7 +146,10 @@ impl ConnectionBudgets {
         self.request_memory.resize(request_bytes);
     }
 
-    /// Starts tracking a new connection. It may use three quarters of the request memory that its address may use.
+    /// Starts tracking a new connection.
+    ///
+    /// A `Budget` grants one holder at most three quarters of its limit. The connection is the only holder of its own budgets, so it
+    /// may use three quarters of the request memory that its address may use.
     pub fn new_usage(self: &Arc<Self>, from: IpAddr) -> Arc<ConnectionUsage> {
         Arc::new(ConnectionUsage {
             balance: Arc::default(),
@@ -194,8 +200,9 @@ impl ConnectionUsage {
         })
     }
 
-    /// Checks the connection once per `period`, and completes when it must be closed. Call this before the
-    /// connection has any calls. `written` counts the bytes sent to the client, and each check resets it.
+    /// Checks the connection once per `period`, and completes when the connection must be closed.
+    ///
+    /// The connection must not have any calls yet. `written` counts the bytes sent to the client, and each check resets the count.
     pub fn monitor(
         self: Arc<Self>,
         period: Duration,
@@ -219,15 +226,14 @@ impl ConnectionUsage {
                 }
                 let is_slow =
                     written.swap(0, Relaxed) / MIN_READ_BYTES_PER_SECOND < period.as_secs().max(1);
-                // `past_periods` now has one token for each whole period that the oldest unread response has waited.
+                // The length of `past_periods` is the number of whole periods that the oldest unread response has waited.
                 let max_unread_periods = if is_slow { 1 } else { MAX_UNREAD_PERIODS };
                 if past_periods.len() >= max_unread_periods {
                     return CloseReason::Unread;
                 }
                 // The next period gets a fresh token. The old one stays alive only while a response holds it.
-                past_periods.push_back(Arc::downgrade(&std::mem::take(
-                    &mut *self.period_token.lock(),
-                )));
+                let old_token = Arc::downgrade(&std::mem::take(&mut *self.period_token.lock()));
+                past_periods.push_back(old_token);
                 let is_used = self.calls_in_period.swap(0, Relaxed) > 0
                     || Arc::strong_count(&self) > idle_references;
                 idle_periods = if is_used { 0 } else { idle_periods + 1 };
@@ -314,7 +320,8 @@ impl OpenCall {
     pub fn follow(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
         let period_token = self.period_token();
         if response.body().is_end_stream() {
-            // There is no body that could keep the call open, so a header value keeps it open until the headers are sent.
+            // The response has no body that could own the call, so a header value owns it until the headers are sent. `attach_guard`
+            // returns the same bytes, and keeps its second argument alive until those bytes are dropped.
             let header_value = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
             let mut header_value =
                 HeaderValue::from_maybe_shared(header_value).expect("it is plain text");
@@ -322,7 +329,8 @@ impl OpenCall {
             response.headers_mut().insert(header::SERVER, header_value);
             return response;
         }
-        // The response's memory reservation moves into its body. Its progress handle goes into the extensions, for `progress::track`.
+        // The response's memory reservation moves from the extensions into the body. The extensions get the handle with which
+        // `progress::track` records that the client keeps reading.
         let reservation = response.extensions_mut().remove();
         if let Some(progress) = reservation.as_ref().and_then(ResponseReservation::progress) {
             response.extensions_mut().insert(progress);
@@ -355,7 +363,8 @@ struct ResponseBody {
     body: Body,
     call: Arc<OpenCall>,
     reservation: Option<ResponseReservation>,
-    /// The token of the period in which the HTTP layer last took a frame. `None` once it has asked for the next frame.
+    /// A period's token, which the body holds while it waits for the HTTP layer to ask for the next frame. `None` while the body waits
+    /// for the service to produce that frame, because the client is not to blame for that delay.
     unread_period_token: Option<Arc<()>>,
 }
 

@@ -4,13 +4,15 @@
 //! therefore exhaust the memory that all groups need. To prevent this, each response reserves its size in a budget:
 //!
 //! - All responses start in the *main budget*. One group may reserve at most three quarters of it, which is the group's *share*.
-//!   When the budget is used up, a read waits in a queue that serves the groups in turn.
-//! - A *large read* is one that exceeds a whole share. It moves to the *budget for large reads*, which grows
-//!   with the node's memory. Smaller responses never use that budget, so their memory stays small on any machine.
+//! - A *large read* is one that exceeds a whole share. It moves to the *budget for large reads*, which grows with the node's memory.
+//!   Smaller responses never use that budget, so their memory stays small on any machine.
 //! - The response to a write uses a *fallback budget* if the main budget is used up, because a client cannot request it again.
 //!
-//! A node may have too little memory to fill both budgets at once. A large read then also keeps a fixed amount reserved in the
-//! main budget, which is called its *deposit*.
+//! The size of a read's response is not known in advance, so a read reserves its memory gradually:
+//! 1. `begin_read` returns a `PartialResponse` with an empty reservation.
+//! 2. The read calls `add` for the data that it finds, and the reservation grows.
+//! 3. If `add` fails, the read stops. `wait_for` waits until the size from `wanted` can be reserved, and the read starts again.
+//! 4. `end` returns the final reservation, and `counted` attaches that reservation to the reply.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,7 +36,7 @@ const UNIT_BYTES: usize = 4 << 10;
 const FLOOR_BYTES: usize = 64 << 10;
 /// A write whose response may contain values starts only if this much is available. The amount exceeds any single value.
 const WRITE_RESPONSE_BYTES: usize = 2 << 20;
-/// A response above this size is assumed to come from many keys, and is called a *range response*.
+/// A response above this size is assumed to have many keys. Such a *multi-key response* has a lower priority than a single-key read.
 const MAX_SINGLE_KEY_BYTES: usize = WRITE_RESPONSE_BYTES;
 /// How long the read at the head of the queue may block the others before it moves to the back.
 const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
@@ -50,12 +52,13 @@ pub struct ResponseBudget {
     write_fallback: Arc<Budget<GroupId>>,
     /// The budget for reads that exceed a group's share of `main_budget`.
     large_budget: Arc<Budget<GroupId>>,
-    /// The bytes of `main_budget` that a read in `large_budget` reserves in addition.
+    /// The size of the *deposit*: a fixed amount that each read in `large_budget` also reserves in `main_budget`. The deposit is needed
+    /// on a node that has too little memory to fill both budgets at once.
     deposit_bytes: Arc<AtomicUsize>,
-    /// The queues of waiting reads. A read first passes its group's queue, and then the node's queue, whose key is `None`. The
-    /// node's queue thus has at most one read of each group.
+    /// The queues of reads that wait for memory. A read first passes its group's queue (key `Some(group)`), and then the node's queue
+    /// (key `None`). The node's queue thus has at most one read of each group, and serves the groups in turn.
     queues: Arc<ConcurrencyLimit<Option<GroupId>>>,
-    /// The time at which each group's clients last read a piece of a response. See `progress`.
+    /// The time at which each group's clients last received a piece of a response.
     progress_times: ProgressTimes,
 }
 
@@ -66,9 +69,9 @@ pub struct ResponseReservation(Arc<ReservedMemory>);
 #[derive(Debug)]
 struct ReservedMemory {
     reservation: Reservation<GroupId>,
-    /// Records when the client reads, which distinguishes a slow client from a client that has stopped reading.
+    /// Records when the client receives data, which distinguishes a slow client from a client that has stopped reading.
     progress: Progress,
-    /// The reservation in the main budget that a large read needs in addition.
+    /// A large read's deposit in the main budget.
     _deposit: Option<Reservation<GroupId>>,
 }
 
@@ -96,7 +99,7 @@ pub struct PartialResponse {
     current_max_bytes: usize,
     /// The terms of a move to the budget for large reads. `None` if the response may not move, or has already moved.
     possible_move: Option<MoveToLarge>,
-    /// The reservation in the main budget, after the response has moved to the budget for large reads.
+    /// The deposit in the main budget. `None` until the response has moved to the budget for large reads.
     deposit: Option<Reservation<GroupId>>,
 }
 
@@ -165,16 +168,20 @@ impl ResponseBudget {
         }
     }
 
-    /// Waits until the budget can hold a response of `bytes`, and reserves that memory. Fails if the group's clients have stopped
-    /// reading their responses.
+    /// Waits until the budget can hold a response of `bytes`, and reserves that memory.
+    ///
+    /// Fails if the group is *stuck*, which means that all of the following have been true for `STUCK_TIME`:
+    /// - The group has at least half of its share reserved.
+    /// - That reserved amount has not changed.
+    /// - The group has made no progress: its clients have received no data.
     pub(crate) async fn wait_for(
         &self,
         group: GroupId,
         bytes: usize,
     ) -> Result<PartialResponse, Status> {
-        let (mut reserved_bytes, mut last_change_at) =
+        let (mut reserved_bytes, mut stuck_timer_start) =
             (self.main_budget.reserved_by(group), Instant::now());
-        // Only a range response enters the queues, so that a single-key read never waits behind one.
+        // Only a multi-key response enters the queues, so that a single-key read never waits behind one.
         let queue = |group| {
             OptionFuture::from((bytes > MAX_SINGLE_KEY_BYTES).then(|| self.queues.take(group)))
         };
@@ -186,19 +193,19 @@ impl ResponseBudget {
             while slice_start.elapsed() < QUEUE_TIME_SLICE {
                 if partial.reserve(bytes.min(partial.overall_max_bytes())) {
                     if bytes > MAX_SINGLE_KEY_BYTES {
-                        // Other waiting reads of this group take an unchanged reserved amount as a sign of a stuck client (see below).
-                        // That amount also stays the same if this response replaces one of equal size, so progress is recorded here.
+                        // A successful reservation counts as progress. If this response replaces one of equal size, the group's
+                        // reserved amount does not change, and its other waiting reads would otherwise consider the group stuck.
                         partial.progress.record();
                     }
                     return Ok(partial);
                 }
                 let previously_reserved =
                     std::mem::replace(&mut reserved_bytes, self.main_budget.reserved_by(group));
-                // The read is refused if its group has kept the same amount, at least half of its share (`most`), reserved for
-                // `STUCK_TIME`, and the group's clients have read nothing in that time.
+                // Check whether the group is stuck. `most()` is the size of its share.
                 if reserved_bytes != previously_reserved || reserved_bytes < self.most() / 2 {
-                    last_change_at = Instant::now();
-                } else if last_change_at.elapsed() > STUCK_TIME && !partial.progress.is_recent() {
+                    stuck_timer_start = Instant::now();
+                } else if stuck_timer_start.elapsed() > STUCK_TIME && !partial.progress.is_recent()
+                {
                     return Err(BackendError::Busy.into());
                 }
                 tokio::time::sleep(POLL_PERIOD).await;
@@ -257,8 +264,9 @@ impl ResponseBudget {
 
     /// Reserves memory ("room") for watch events. Returns `None` if the budget has too little left.
     ///
-    /// The reservation is capped at a quarter of a group's share, because a client cannot split oversized events into pages. A
-    /// reservation of 32 KiB or more must leave a sixty-fourth of the share free, so that stuck watchers do not starve the others.
+    /// - At most a quarter of a group's share is reserved, even for more `bytes`. A client cannot request events in smaller pages, so
+    ///   oversized events must still fit.
+    /// - A reservation of 32 KiB or more must leave 1/64 of the share free, so that watchers that do not read cannot starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
         if bytes >= FLOOR_BYTES / 2 && !self.main_budget.can_take(group, bytes + self.most() / 64) {
@@ -288,13 +296,13 @@ impl PartialResponse {
             .map_or(self.current_max_bytes, |large| large.max_bytes)
     }
 
-    /// Grows the reservation to `bytes`, and returns whether the budget allowed it. A range response must leave part of its group's
-    /// share free for single-key reads.
+    /// Grows the reservation to `bytes`, and returns whether the budget allowed it. A multi-key response must leave some
+    /// headroom free for its group's single-key reads.
     fn reserve(&mut self, bytes: usize) -> bool {
         if bytes > self.current_max_bytes && !self.move_to_large(bytes) {
             return false;
         }
-        // The headroom is at most a sixty-fourth of the share.
+        // The headroom is 1/64 of the maximum size. It shrinks for a response near that maximum, which could otherwise never fit.
         let headroom = if bytes > MAX_SINGLE_KEY_BYTES {
             (self.current_max_bytes - bytes).min(self.current_max_bytes / 64)
         } else {
@@ -325,9 +333,9 @@ impl PartialResponse {
 
     /// Returns the size that a retry should reserve after [`Self::add`] has failed, or `None` if the response exceeds every budget.
     pub(crate) fn wanted(&self) -> Option<usize> {
-        // The final size is not known yet, so the retry reserves a margin.
+        // The final size is not known yet, so the retry adds a margin: an eighth of the size so far, plus the current reservation.
         let wanted = self.bytes + self.bytes / 8 + self.reservation.amount();
-        // The margin is capped by the smallest limit that the response still fits, so the margin alone never makes a read large.
+        // While the response fits its current budget, that budget caps the result. The margin alone thus never makes a read large.
         let max_bytes = [self.current_max_bytes, self.overall_max_bytes()]
             .into_iter()
             .find(|max_bytes| self.bytes <= *max_bytes)?;

@@ -1,10 +1,13 @@
 //! Sends this node's reports to the directory's leader, and updates the local copy of the records from the responses.
 //!
-//! The directory is the Raft group that stores a record of each node and each group. Each node keeps a copy of those records. The
-//! copy counts as current for [`CONTACT_LIFETIME`] after a response from the directory's leader.
+//! The *directory* is the Raft group that stores a *record* of each node and each group. Each node keeps a copy of those records.
 //!
-//! A report has the node's addresses, disk usage and health, and may have updates about its groups. The node's `Agent`, which is its
-//! client of the directory, runs `keep_records_current` and `send_updates` as tasks.
+//! A *report* has the node's addresses, disk usage and health, and may have updates about its groups. A successful report to the
+//! directory's leader is a *contact*. The local copy counts as current for [`CONTACT_LIFETIME`] after a contact.
+//!
+//! The `Agent` is the node's client of the directory. It runs two tasks from this file:
+//! - `keep_records_current` searches for the directory's leader, and then long-polls that leader with reports.
+//! - `send_updates` sends additional reports when there is news about the node's groups.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -62,7 +65,7 @@ impl Agent {
         node.api_address = super::dialable(&node.api_address);
         let report = ReportRequest {
             node: Some(node),
-            // The cluster's record tells the leader which version of the records this node has.
+            // `copy` is the record that describes the cluster as a whole. It tells the leader the version of this node's copy.
             copy: self.records().cluster(),
             capacity_bytes,
             used_bytes: capacity_bytes.saturating_sub(free_bytes),
@@ -92,14 +95,14 @@ impl Agent {
         if let Some(records) = response.records.take() {
             self.apply_records(records);
         }
-        // The response names the version of the peer's records, which shows whether the two histories have diverged.
+        // `response.copy` has the version of the peer's copy, which shows whether the histories of the two copies have diverged.
         if response
             .copy
             .is_some_and(|copy| self.records().read().contradicts_copy(&copy))
         {
             self.log_divergent_histories();
         }
-        // `Contact::of` returns a value only for a successful report to the leader.
+        // `Contact::of` returns `None` unless the peer is the leader, and the local copy has caught up with the peer's records.
         let contact = Contact::of(peer, &response, &self.records().read(), sent_at);
         if let Some(contact) = contact {
             self.records().record_contact(contact);
@@ -111,7 +114,8 @@ impl Agent {
     }
 
     /// Finds the directory's leader.
-    /// It asks the directory's members and a few other nodes, and then each node that they name as the leader.
+    ///
+    /// The search asks the directory's members and a few other nodes, and then each node that they name as the leader.
     pub(crate) async fn search(&self) -> Option<NodeId> {
         // A node that knows no directory has no leader to find.
         self.records().directory()?;
@@ -142,10 +146,10 @@ impl Agent {
         None
     }
 
-    /// Transfers leaderships to `peer` if this node is cut off from `directory_leader`, which `peer` still reaches.
+    /// Hands some of the groups that this node leads over to `peer`, if this node cannot reach `directory_leader` but `peer` can.
     ///
-    /// Only the groups in which `peer` and `directory_leader` are both voters are transferred. As the leader of such a group, this node
-    /// can neither replicate to the voter on `directory_leader`, nor ask the directory to replace that voter.
+    /// The transfer applies to each group that has voters on both `peer` and `directory_leader`. This node cannot replicate to the voter
+    /// on `directory_leader`, and cannot ask the directory to replace that voter either. `peer` is therefore the better leader.
     fn transfer_if_cut_off(&self, peer: NodeId, directory_leader: NodeId) {
         let (events, me) = (&self.node.events, self.node.about.node);
         let is_cut_off = self
@@ -159,13 +163,14 @@ impl Agent {
             let voters = events
                 .replica(group)
                 .map(|(membership, _)| membership.configuration().voters);
-            if voters.is_some_and(|it| it.contains(&peer) && it.contains(&directory_leader)) {
+            if voters.is_some_and(|ids| ids.contains(&peer) && ids.contains(&directory_leader)) {
                 self.node.host.transfer_leadership(group, peer);
             }
         }
     }
 
     /// Keeps the local copy of the records current by long polling.
+    ///
     /// The leader delays each response for up to a second. The steady sequence of reports also shows that this node is up.
     pub(super) async fn keep_records_current(self: Arc<Self>) {
         let mut pause = MIN_SEARCH_PAUSE;
@@ -215,11 +220,11 @@ impl Agent {
             let Some(Contact { leader, term, .. }) = self.records().recent_leader_contact() else {
                 continue;
             };
-            // A quorum recovery of the directory may have lost this node's record, and the leader then ignores its reports. The
-            // node therefore registers again.
+            // The directory can lose this node's record in a forced recovery from a lost quorum. The leader then ignores the node's
+            // reports, so the node registers again (`Order::Enrol`).
             if is_periodic
                 && self.records().read().node(self.id()).is_none()
-                // No client has dialled this node here, so there is no host name to fall back on.
+                // The argument is a fallback host name, which only a client's request could supply.
                 && let Ok(address) = self.own_address("")
             {
                 drop(
@@ -235,7 +240,7 @@ impl Agent {
                 reported_sizes.clear();
             }
             let (group_bytes, unfit) = if is_periodic {
-                // The steward compares the local replicas with the directory's records.
+                // A `Steward` is a view of the local replicas together with the directory's records.
                 #[expect(clippy::redundant_closure_for_method_calls, reason = "lifetimes")]
                 let unfit = self.with_steward(|steward| steward.unfit_voters());
                 (self.changed_sizes(&reported_sizes), unfit)
@@ -262,8 +267,8 @@ impl Agent {
         let sizes = self.node.events.led().into_iter();
         let sizes = sizes.map(|group| (group.0, machine.bytes_now(group)));
         let has_changed = |(group, bytes): &(u32, u64)| {
-            let known = reported.get(group).copied().unwrap_or(0);
-            bytes.abs_diff(known) > MIN_REPORTED_SIZE_CHANGE.max(known / 10)
+            let reported_bytes = reported.get(group).copied().unwrap_or(0);
+            bytes.abs_diff(reported_bytes) > MIN_REPORTED_SIZE_CHANGE.max(reported_bytes / 10)
         };
         sizes.filter(has_changed).collect()
     }

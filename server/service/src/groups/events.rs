@@ -8,8 +8,8 @@
 //! - Events pass through a bounded ring buffer ([`feed`]). A watcher that falls too far behind is told how many events it has lost.
 //! - Neither a slow watcher nor a large number of watchers delays the publisher.
 //!
-//! The first events of a new replica are withheld until its group has accepted ("admitted") it as a member. Until then, the replica
-//! cannot tell a new group from a wiped disk.
+//! A replica that starts with an empty disk cannot tell whether its group is new or its own data was wiped. Its events are therefore
+//! *withheld* (stored, but not published) until the group has *admitted* it, that is, accepted it as a member.
 
 mod admission;
 pub mod feed;
@@ -46,8 +46,8 @@ const MAX_LEADERS: usize = 16;
 /// Receives the engine's events, keeps the state that they describe, and publishes them to watchers.
 pub struct EventHub {
     node: NodeId,
-    /// The random id of the node's data directory. A replica counts as admitted once its group's membership records this id. If the
-    /// field is `None`, no events are withheld ([`admission`]).
+    /// The random id of the node's data directory, which a wiped disk loses. A replica counts as admitted once its group's membership
+    /// records this id. If the field is `None`, no events are withheld ([`admission`]).
     incarnation: Option<u64>,
     node_state: Mutex<NodeState>,
     feed: Arc<Feed>,
@@ -67,13 +67,13 @@ struct NodeState {
     connections: BTreeMap<(NodeId, ConnectionKind), Vec<OpenConnection>>,
     /// The peers that have connected since the last call of [`EventHub::take_newly_connected`].
     newly_connected: BTreeMap<NodeId, PeerAddress>,
-    /// The replicas that have loaded their state, and have not yet caught up with their leader. That phase is called a replay.
+    /// The replicas that are in a *replay*: they have loaded their state, but have not yet caught up with their leader.
     replays: BTreeMap<GroupId, replays::ReplayId>,
     /// The replicas that have lost their leader.
     leaderless: BTreeSet<GroupId>,
-    /// The id of the newest replay.
+    /// The counter from which each new replay gets its `ReplayId`.
     last_replay_id: u64,
-    /// The new replicas that their group has not accepted as members yet. See [`admission`].
+    /// The new replicas that their group has not admitted yet.
     unadmitted: BTreeMap<GroupId, Admission>,
     /// The replicas that have stopped serving but keep their data, with the reason.
     withdrawn: BTreeMap<GroupId, Withdrawal>,
@@ -400,16 +400,16 @@ impl EventSink for EventHub {
                     }
                 }
                 GroupEvent::Halted { group, error } => {
-                    // A halted replica cannot apply further entries, so it loses its `MemberReady` event. Some errors also mean that
-                    // it has withdrawn: it stops serving but keeps its data.
+                    // Some errors, such as a log that conflicts with the peers' logs, mean that the replica has withdrawn.
                     if let Some(withdrawal) = Withdrawal::of(&error) {
                         node_state.withdrawn.insert(group, withdrawal);
                     }
+                    // A halted replica cannot apply further entries, so new watchers must not see it as ready.
                     let member_events =
                         &mut node_state.groups.entry(group).or_default().member_events;
                     member_events.retain(|e| !matches!(e.event, Some(Kind::MemberReady(_))));
-                    // A halted replica no longer waits to be admitted, so its withheld events are published now. A withheld leader event
-                    // would otherwise never be sent, because a later event with the same term and leader is dropped as a duplicate.
+                    // A halted replica no longer waits to be admitted, so its withheld events are published. Otherwise watchers could
+                    // miss its leader for good, because `on_leader_updated` drops any repetition of the withheld event.
                     self.publish_withheld(&mut node_state, group, now);
                     node_state.forget_replay_and_admission(group);
                 }

@@ -165,7 +165,7 @@ impl Endpoint {
             let Some(mut next_piece) = next_piece else {
                 return Ok::<_, Status>(None);
             };
-            tokio::task::consume_budget().await;
+            tokio::task::consume_budget().await; // lets other tasks run during a long conversion
             let (piece, is_done) = next_piece()?;
             Ok(Some((Frame::data(piece), (!is_done).then_some(next_piece))))
         });
@@ -245,8 +245,8 @@ impl JsonRequestReader {
             };
             let frame = frame.map_err(|error| Status::from_error(error.into()))?;
             let data = frame.into_data().unwrap_or_default();
-            // The connection's rate limit has already charged these bytes, at the higher price of headers, because it cannot tell an
-            // HTTP/1 body from headers. `on_http1_body` refunds the difference.
+            // The connection's rate limit cannot tell an HTTP/1 body from headers, so it has charged these bytes at the higher price of
+            // headers. `on_http1_body` takes the bytes' offsets within the body, and refunds the difference.
             if let Some(bytes) = &mut self.http1_bytes {
                 self.open_call
                     .balance()

@@ -109,8 +109,10 @@ impl CallCounts {
 
     fn update(&self, method: &Arc<MethodLabels>, update: impl FnOnce(&mut MethodCounts)) {
         let mut all = self.0.lock();
-        let known = all.iter().position(|(known, _)| Arc::ptr_eq(known, method));
-        let index = known.unwrap_or_else(|| {
+        let position = all
+            .iter()
+            .position(|(labels, _)| Arc::ptr_eq(labels, method));
+        let index = position.unwrap_or_else(|| {
             all.reserve_exact(1);
             all.push((Arc::clone(method), MethodCounts::default()));
             all.len() - 1

@@ -21,8 +21,8 @@ pub(in crate::cli) async fn recover_quorum(args: RecoverArgs) -> Result<(), Fail
     let response = recovery.execute(confirm).await?;
     // `plan.best` is the index of the survivor with the most complete log, which becomes the leader.
     let (new_leader, _) = &plan.survivors[plan.best];
-    // The last line of the message is about a node that the recovery has removed, but that is not really lost. If that node is
-    // "enrolled" (registered in the cluster's metadata group), it first exports the replica's data to its folder `outcasts`.
+    // The message's last line covers a node that was removed as lost, but still runs. Such a node exports its replica's data to the
+    // folder `outcasts`, provided that it is "enrolled" (registered in the cluster's metadata group).
     let text = format!(
         "node {new_leader} leads group {} in term {}; its members are {}\nDestroy the data of the nodes that \
          were lost before any of them is started again: {}\nRecover their other groups first\n\

@@ -84,7 +84,7 @@ impl HostBackend {
         Arc::clone(&self.monitor.verdicts.read())
     }
 
-    /// Returns the election timeout, but at least a second. Forwarding derives its waiting times from it.
+    /// Returns the election timeout, but at least a second. The timeouts for forwarding calls to peers are derived from it.
     pub(crate) fn election_time(&self) -> Duration {
         self.monitor.settings.election_time
     }
@@ -118,7 +118,7 @@ impl HostBackend {
     /// Returns this node's health for a peer. The health is measured now, because the peer assumes that the response is no older than
     /// its request.
     pub(super) fn health_for_peer(&self) -> PeerHealth {
-        // `has_room` tells whether the log has free space.
+        // `has_room` tells whether the Raft log has free disk space.
         let disk = host::observe_disk(&self.host, || self.host.has_room());
         // `unsettled` lists the local replicas that are not in normal service, such as those without a leader.
         self.events.unsettled().health_for_peer(disk)

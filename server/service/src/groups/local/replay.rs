@@ -2,8 +2,8 @@
 //! not serve.
 //!
 //! A replay ends when the replica has applied its log up to a read index (Raft thesis §6.4). A background task of the node requests
-//! that index as soon as the replica knows a leader. The group has just been active at that time, so the request does not wake a
-//! quiesced group.
+//! that index as soon as the replica knows a leader. The group is still active at that time. A later request could wake a group that
+//! has *quiesced*, that is, stopped its heartbeats because it is idle.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,8 @@
 //! Builds the client URLs for etcd's `MemberList`: the address at which a client reaches its group on another node.
 //!
+//! A node hosts many Raft groups, and each of them looks like a separate etcd cluster. A client that selects no group gets the node's
+//! `--default-group`.
+//!
 //! A client may replace its endpoints with those of `MemberList`, as `Sync` of etcd's Go client does. Each listed address must
 //! therefore select the client's group on that member. Otherwise:
 //!
@@ -13,11 +16,11 @@
 //! |---|---|
 //! | The group's port | The member's advertised host, with that port plus the member's `--group-port-offset` |
 //! | gRPC metadata, or a certificate for one group | The member's advertised address |
-//! | Default | The advertised address, or `gID.D` or `NAME.D` if the member has another `--default-group` |
-//! | A host name `LABEL.DOMAIN` | `LABEL.D` |
+//! | Nothing, and the member has the same default group | The member's advertised address |
+//! | Nothing, and the member has another default group | A host name with the group's id or name: `g7.DOMAIN` or `orders.DOMAIN` |
+//! | A host name, such as `orders.example.com` | A host name with the same first label: `orders.DOMAIN` |
 //!
-//! `D` is one of the member's *group domains*, the DNS suffixes below which a host name selects a group. The order of preference
-//! is: the member's `--api-advertise` host, the client's domain, `localhost` if the member has a loopback address, any other.
+//! `DOMAIN` is one of the member's *group domains*, the DNS suffixes below which a host name selects a group. `domain_at` chooses it.
 //!
 //! The queried node lists itself under the address that the client used, unless that address is another member's.
 
@@ -54,7 +57,8 @@ impl GroupSelection {
     /// there. An [`Entry`] holds the addresses and settings that a peer advertises.
     pub fn address_at(&self, peer: &Entry) -> Option<String> {
         let mut address = client_address(peer)?;
-        // A peer advertises its default group by id or by name. It advertises neither if it has none, or has not told it yet.
+        // The entry has the peer's default group as an id or as a name. Both are unset if the peer has no default group, or if that
+        // setting has not reached this node yet.
         let peer_has_default = peer.default_group != 0 || !peer.default_name.is_empty();
         // Each arm either returns the address, or yields the parts of a host name that selects the group.
         let (label, shared_domain) = match self {
@@ -83,8 +87,11 @@ impl GroupSelection {
     }
 }
 
-/// Chooses one of a peer's group domains. The order of preference is: the peer's host name, the client's domain (`shared_domain`),
-/// `localhost` if the peer has a loopback address, any other.
+/// Chooses one of a peer's group domains, in this order of preference:
+/// 1. The domain that equals the peer's advertised host (`--api-advertise`).
+/// 2. The domain that the client has used (`shared_domain`).
+/// 3. `localhost`, if the peer has a loopback address.
+/// 4. Any other domain.
 fn domain_at<'a>(peer: &'a Entry, shared_domain: Option<&str>) -> Option<&'a str> {
     let domains = peer.domains.iter().map(String::as_str);
     // Every node has `localhost`, but that domain reaches the peer only if the peer has a loopback address.

@@ -4,8 +4,13 @@
 //! they arrive, and requests for the same lease share one unfinished renewal. Without this sharing, each repetition
 //! would be proposed, and a group that has stalled would never catch up. Each request still gets its own response.
 //!
-//! A renewal first *waits* in a queue, and is then *proposed* to the Raft log. Both stages reserve memory from the group's budget. A
-//! stream that gets no reservation still renews one lease at a time.
+//! `keep_alive` is the entry point. It passes each renewal through three stages:
+//! 1. The renewal is *waiting* in a queue.
+//! 2. It is *proposed* to the Raft log, by a task of its own.
+//! 3. Its result is sent, once for each request that has shared it.
+//!
+//! The first two stages reserve memory from the Raft group's budget. If that budget is exhausted, the stream still renews one lease at
+//! a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -79,8 +84,8 @@ impl<R> Renewals<R> {
 
     /// Waits for the oldest proposal, and returns its result with the number of responses to send.
     ///
-    /// If the renewal took so long that its TTL has already run out, the number is zero, and the requests wait for another renewal.
-    /// The result is `None` if nothing is proposed.
+    /// A renewal may take so long that its TTL has already run out. The lease is then queued again, and the number of responses is zero.
+    /// Returns `None` if nothing is proposed.
     async fn finish_oldest(&mut self) -> Option<(RenewalResult, usize)> {
         let result = (&mut self.proposed.front_mut()?.task).await;
         let mut result = result.unwrap_or_else(|error| {
@@ -122,7 +127,7 @@ where
     let mut requests_read = 0_usize;
     requests.then(move |request| {
         requests_read += 1;
-        // `charge` waits for the rate limit. It runs in a separate task, which the `JoinSet` aborts on drop. Otherwise:
+        // `charge` waits for the rate limit. It runs in a separate task, which the `JoinSet` aborts on drop. Without that task:
         // 1. the client stops reading responses;
         // 2. this stream is no longer polled;
         // 3. its unfinished wait blocks all others in the rate limit's queue.
@@ -140,8 +145,8 @@ where
 
 /// Renews the requested leases until the request stream has ended and all responses are sent, or until the client disconnects.
 ///
-/// `reserve` reserves a number of bytes, and returns `None` if the memory budget is exhausted. `renew` proposes the renewal of the
-/// lease with the given id.
+/// - `reserve` reserves the given bytes plus a fixed overhead, and returns `None` if the memory budget is exhausted.
+/// - `renew` proposes the renewal of the lease with the given id.
 pub(super) async fn keep_alive<F, R>(
     requests: impl Stream<Item = Result<LeaseKeepAliveRequest, Status>>,
     responses: mpsc::Sender<RenewalResult>,
@@ -174,7 +179,7 @@ pub(super) async fn keep_alive<F, R>(
         if !has_more_requests && renewals.proposed.is_empty() {
             return;
         }
-        // Reserve memory for one more waiting lease. The argument is 0, because `reserve` adds a fixed overhead that covers the lease.
+        // Reserve memory for one more waiting lease, which needs only the fixed overhead.
         let next_reservation = reserve(0);
         // Without a reservation, a request is read only if no renewal is in progress, so that the stream never stalls completely.
         let may_read = has_more_requests
