@@ -7,8 +7,8 @@
 //! - Without `--group`, the request names no group. The node then selects the group from the client's certificate or from the
 //!   host name, or uses its default group.
 //! - A write goes to a second endpoint only if the first one has stated that it did not accept the write.
-//! - Without `--group`, a write does not fail over from a host name such as `orders.localhost` to a host that cannot select a
-//!   group, such as an IP address, or the other way round.
+//! - Without `--group`, a write does not fail over between two kinds of host: one that can select a group, such as
+//!   `orders.localhost`, and one that cannot, such as an IP address.
 
 use std::net::IpAddr;
 
@@ -240,6 +240,7 @@ fn group_reported_missing(failure: &Error) -> Option<GroupRef> {
 
 /// Returns the group that a host name selects on a node whose `--group-domain` is `domain`.
 fn group_in_domain(host: &str, domain: &str) -> Option<GroupRef> {
+    // `Routes` holds a node's rules for selecting a group. `own` is the node's own host name, which the client does not know.
     let routes = Routes {
         default: GroupId(DEFAULT_GROUP),
         domains: vec![domain.to_owned()],

@@ -44,7 +44,8 @@ impl fmt::Display for Time {
     }
 }
 
-/// Parses RFC 3339. Also accepts a space in place of `T`, a time without seconds, and the offset as `date` and git print it.
+/// Parses RFC 3339. Also accepts a space in place of `T`, a time without seconds, a decimal comma, and the offset as `date` and git
+/// print it, such as `+0100`.
 impl FromStr for Time {
     type Err = &'static str;
 

@@ -31,15 +31,16 @@ use crate::key_client::revision_request;
 const WHAT: &str = "credentials";
 /// The default validity period of a certificate that the cluster's CA signs, in days.
 const DEFAULT_DAYS: u16 = 365;
-/// In an update of a group's record, this value leaves a generation as it is.
+/// The generation number that means "no change" in an update of a group's record.
 const UNCHANGED: u32 = 0;
 
 /// The certificate authority (CA) that signs a tenant's certificate.
 pub(crate) enum Signer {
     /// The cluster's CA for client certificates.
     Cluster(Box<ClusterAuthority>),
-    /// A new CA for this tenant alone, its *own* CA. The path is the certificate of another CA: the one with which the tenant
-    /// verifies the nodes.
+    /// A new CA for this tenant alone, its *own* CA. `Request::sign` generates that CA, so the variant does not hold it.
+    ///
+    /// The path is only passed on to the tenant, as `Signed::ca`. It names the CA certificate with which the tenant verifies the nodes.
     Own(PathBuf),
 }
 
@@ -136,6 +137,7 @@ impl Request {
         let (client, ca, own) = match signer {
             Signer::Own(ca) => {
                 let own = OwnAuthority::generate(tenant, generation)?;
+                // By default, the certificate is valid for as long as a CA is.
                 let client = own.sign(name, self.days.unwrap_or(AUTHORITY_DAYS))?;
                 (client, ca, Some(own))
             }
@@ -189,8 +191,8 @@ impl Request {
             client.answer(WHAT, client.kv().range(range)).await
         };
         match test_read.await {
-            // A status without a source error comes from the node, and not from the connection. Any response from the node, even an
-            // error, proves that the TLS handshake has succeeded.
+            // Any response from the node, even an error, proves that the TLS handshake has succeeded. The node has sent the status
+            // if it has no source error, because the status of a failed connection has one.
             Err(Error::Status { status, .. }) if std::error::Error::source(&status).is_none() => {
                 Ok(())
             }

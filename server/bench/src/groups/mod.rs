@@ -32,8 +32,9 @@ use crate::Issuer;
 use crate::args::{GroupsBenchArgs, GroupsWorkload};
 
 /// The default duration of a measurement under load.
-const LOAD_SECONDS: Duration = Duration::from_secs(10);
-const IDLE_SECONDS: Duration = Duration::from_secs(30);
+const LOAD_DURATION: Duration = Duration::from_secs(10);
+/// The default duration of `idle`.
+const IDLE_DURATION: Duration = Duration::from_secs(30);
 /// Upper bound for the bytes that an entry occupies in the log in addition to its payload.
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// Upper bound for the time until all groups commit again after a node was killed.
@@ -56,8 +57,10 @@ pub(super) struct Plan {
     chunk: u32,
     /// The index of the node that `failover` kills.
     victim: Option<usize>,
+    /// The size of a proposal, in bytes.
     payload: u32,
     warmup: Duration,
+    /// The duration of the measurement, which follows the warm-up.
     seconds: Duration,
     /// The number of entries that `restart` writes first.
     entries: u64,
@@ -77,6 +80,7 @@ pub(super) async fn run(
     issuer: Issuer,
     interruption: impl Future<Output = BenchError>,
 ) -> Result<(Value, String), BenchError> {
+    // These flags take lists, for a sweep over several values. A single run uses the first value.
     let first = |numbers: &[u32]| numbers.first().copied().unwrap_or(1);
     let plan = Plan {
         groups: first(&args.groups),
@@ -86,8 +90,8 @@ pub(super) async fn run(
         payload: args.payload,
         warmup: args.warmup,
         seconds: args.seconds.unwrap_or(match workload {
-            GroupsWorkload::Idle => IDLE_SECONDS,
-            _ => LOAD_SECONDS,
+            GroupsWorkload::Idle => IDLE_DURATION,
+            _ => LOAD_DURATION,
         }),
         entries: args.entries,
         shards: args.shards,
@@ -345,7 +349,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
         .iter()
         .filter_map(|&group| commit_times.recovery_time(group))
         .collect();
-    // The closure summarises each group's longest time between two commits, over the affected or over the other groups.
+    // A group's gap is its longest time between two commits. The closure summarises the gaps of the affected or of the other groups.
     let gaps = |is_affected: bool| {
         let groups = (1..=plan.groups)
             .filter(|group| affected_groups.binary_search(group).is_ok() == is_affected);
@@ -401,7 +405,7 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     cluster.shut_down().await;
     drop(cluster);
     put_seconds(fields, "close_s", begin.elapsed());
-    let (allocated, apparent) = super::measure::disk_usage(work.path());
+    let (allocated_bytes, file_bytes) = super::measure::disk_usage(work.path());
     let mut files = 0_u64;
     for_each_file(work.path(), &mut |_| files += 1);
     let start_sample = Sample::take(work.path(), 0); // the new nodes have made no syncs yet
@@ -424,8 +428,8 @@ async fn restart(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<Str
     put(fields, "write_errors", &measurement.errors);
     put(fields, "leaders_by_host", &cluster.leaders_by_node());
     put(fields, "log_files", &files);
-    put(fields, "log_bytes", &apparent);
-    put(fields, "log_bytes_allocated", &allocated);
+    put(fields, "log_bytes", &file_bytes);
+    put(fields, "log_bytes_allocated", &allocated_bytes);
     put_mebibytes(fields, "rss_mib", resident_kib());
     cluster.shut_down().await;
     if recovered_entries < measurement.done {

@@ -15,36 +15,36 @@ use crate::{Client, Error, GroupRef, Options, Survey, Warning};
 /// that id again. The range avoids the small ids that people choose.
 const RANDOM_IDS: std::ops::Range<u32> = 100_000_000..1_000_000_000;
 
-/// Finds the group with this name on the `known` nodes or their peers. Callers use it to keep names unique across nodes.
+/// Finds the group with this name on any node, as `find_group` does. Callers use it to keep names unique across nodes.
 pub(super) async fn find_named(
     name: &str,
-    known: &[&StatusResponse],
+    fetched: &[&StatusResponse],
     options: &Options,
 ) -> Result<Option<GroupStatus>, Error> {
     let warning_for = |node| Warning::NameUnchecked {
         node,
         name: name.to_owned(),
     };
-    find_group(|group| group.name == name, known, options, warning_for).await
+    find_group(|group| group.name == name, fetched, options, warning_for).await
 }
 
-/// Finds a group that passes `is_wanted`, first in the `known` statuses and then on the other nodes.
+/// Finds a group that passes `is_wanted`, first in the statuses that the caller has already `fetched`, and then on the other nodes.
 ///
 /// The other nodes are those that the directory (the cluster's metadata group) lists. Without a directory, they are the peers of the
-/// `known` nodes. `warning_for` builds the warning for a node that does not respond.
+/// nodes in `fetched`. `warning_for` builds the warning for a node that does not respond.
 pub(super) async fn find_group(
     is_wanted: impl Fn(&GroupStatus) -> bool,
-    known: &[&StatusResponse],
+    fetched: &[&StatusResponse],
     options: &Options,
     warning_for: impl Fn(u32) -> Warning,
 ) -> Result<Option<GroupStatus>, Error> {
-    let mut groups = known.iter().flat_map(|status| &status.groups);
+    let mut groups = fetched.iter().flat_map(|status| &status.groups);
     if let Some(group) = groups.find(|group| is_wanted(group)) {
         return Ok(Some(group.clone()));
     }
-    let mut queried: BTreeSet<u32> = known.iter().map(|status| status.node_id).collect();
+    let mut queried: BTreeSet<u32> = fetched.iter().map(|status| status.node_id).collect();
     let directory = Directory::if_any("status", options).await;
-    let peers = known.iter().flat_map(|status| status.peers.clone());
+    let peers = fetched.iter().flat_map(|status| status.peers.clone());
     for peer in directory
         .as_ref()
         .map_or_else(|| peers.collect(), Directory::peers)
@@ -107,17 +107,17 @@ pub(super) fn random_unused_id<'a>(nodes: impl IntoIterator<Item = &'a StatusRes
         .expect("it never ends")
 }
 
-/// Changes the name of a group if its current name is `replaces`. The empty string stands for no name.
+/// Changes the name of a group if its current name is `current_name`. The empty string stands for no name.
 pub async fn name_group(
     client: &Client,
     group_id: u32,
-    replaces: &str,
+    current_name: &str,
     name: &str,
 ) -> Result<(), Error> {
     let request = client.request(NameGroupRequest {
         group_id,
         name: name.to_owned(),
-        replaces: replaces.to_owned(),
+        replaces: current_name.to_owned(),
     });
     client
         .answer("rename", client.admin().name_group(request))
@@ -135,9 +135,9 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
         |status: &StatusResponse| status.groups.iter().any(|replica| group.refers_to(replica));
     let index = statuses.iter().position(has_replica).unwrap_or(0);
     let (client, status) = (&clients[index], &statuses[index]);
-    let known: Vec<_> = statuses.iter().collect();
+    let fetched: Vec<_> = statuses.iter().collect();
     let group_id = client.group_id(group).await;
-    if let Some(other) = find_named(new_name, &known, options).await? {
+    if let Some(other) = find_named(new_name, &fetched, options).await? {
         // The group already has the new name, so a repeated command succeeds.
         if group_id.is_ok_and(|group_id| group_id == other.group_id) {
             return Ok(other.group_id);
@@ -148,7 +148,7 @@ pub async fn rename(group: &GroupRef, new_name: &str, options: &Options) -> Resu
         });
     }
     let group_id = group_id?;
-    let replaces = replica(status, group_id).map_or("", |group| group.name.as_str());
-    name_group(client, group_id, replaces, new_name).await?;
+    let current_name = replica(status, group_id).map_or("", |group| group.name.as_str());
+    name_group(client, group_id, current_name, new_name).await?;
     Ok(group_id)
 }

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - The group's newest revision equals the etcd revision that [`Follower`] has last replayed. Any other revision in a response
 //!   means that another client writes to the group, and the replication stops.
-//! - No request takes effect twice, even if it is retried. [`replay`] explains how.
+//! - No request takes effect twice, even if it is retried. A transaction from the module [`replay`] has no effect when it is repeated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -93,13 +93,12 @@ pub struct Follower {
     source: Source,
     /// The task that keeps the group's leases alive.
     leases: Leases,
-    /// The leases that the group has with a guessed TTL. A replayed event used them when they had already ended in the etcd, which
-    /// then no longer reports their TTL.
+    /// The ids of the leases that were granted in the group with a guessed TTL. A guess is needed if a replayed event uses a lease that
+    /// has already ended in the etcd, because the etcd no longer reports its TTL.
     guessed_leases: BTreeSet<i64>,
     /// The connection to the etcd for TTL lookups. It stays open, because each event that uses one of `guessed_leases` causes a lookup.
     lease_link: Option<Link>,
-    /// The stop signal. The first notification starts the final catch-up, which replays the etcd's remaining changes and then ends
-    /// the replication. A second notification aborts that catch-up.
+    /// The stop signal. The first notification starts the final catch-up, and a second one aborts it.
     pub stop: Arc<Notify>,
     /// Receives the group's revision, and the number of revisions by which the group is behind the etcd.
     pub on_progress: fn(i64, i64),
@@ -148,8 +147,8 @@ impl Follower {
                 changes = watch.next() => self.replay_changes(changes?).await?,
                 _ = report_timer.tick() => {
                     self.report_progress();
-                    // A failure may come from either side. A failing node of the group is replaced by another one. An unreachable
-                    // etcd is reported by the watch, so no warning is needed here.
+                    // The error may come from the group's node or from the etcd. Another node is tried in either case. No warning
+                    // is needed here, because the watch reports an unreachable etcd.
                     if self.sync_leases().await.and(self.compact().await).is_err() {
                         self.switch_node().await;
                     }
@@ -164,8 +163,9 @@ impl Follower {
     /// before and after a pause of `FINAL_IDLE_TIME`. The pause is needed because expiring leases still change the etcd.
     async fn final_catch_up(mut self, mut watch: Watch) -> Result<i64, Error> {
         let mut report_timer = tokio::time::interval(SYNC_PERIOD);
+        // Whether the previous iteration has found the group up to date, and has then paused.
         let mut has_paused = false;
-        // The end of the first iteration, or of the last iteration that has warned that the etcd still changes.
+        // The timer for the warning that the etcd still changes. It starts after the first iteration, and restarts after each warning.
         let mut warning_timer_start: Option<Instant> = None;
         loop {
             let last = self.fetch_source_revision().await?;
@@ -297,6 +297,7 @@ impl Follower {
             if id != 0 && !self.leases.has(id) {
                 self.grant_from_source(id).await?;
             } else {
+                // This call has an effect only if `id` is in `guessed_leases`.
                 self.correct_guessed_ttl(id).await?;
             }
         }
@@ -315,9 +316,12 @@ impl Follower {
         }
         // As a last resort, adjacent deletions are merged into ranges, which may make the events fit one transaction.
         let deleted = || events.iter().filter(|event| is_deletion(event)).map(key_of);
-        let (first, last) = (deleted().min(), deleted().max());
-        let end = [&last.unwrap_or_default()[..], b"\0"].concat();
-        let existing_keys = self.keys(first.unwrap_or_default(), end.into()).await?;
+        let (first_key, last_key) = (deleted().min(), deleted().max());
+        // The end of a range is exclusive, so a zero byte is appended to include the last key.
+        let end = [&last_key.unwrap_or_default()[..], b"\0"].concat();
+        let existing_keys = self
+            .read_keys(first_key.unwrap_or_default(), end.into())
+            .await?;
         let existing_keys: BTreeSet<Bytes> =
             existing_keys.kvs.into_iter().map(|kv| kv.key).collect();
         let txn =
@@ -337,7 +341,8 @@ impl Follower {
         if !events.iter().all(is_deletion) {
             return Ok(None);
         }
-        let first = self.keys(key_of(&events[0]), Bytes::new()).await?;
+        // The only candidate is the lease of the first deleted key.
+        let first = self.read_keys(key_of(&events[0]), Bytes::new()).await?;
         let Some(id) = first.kvs.first().map(|kv| kv.lease).filter(|id| *id != 0) else {
             return Ok(None);
         };
@@ -347,7 +352,7 @@ impl Follower {
     }
 
     /// Reads a range of the group's keys, without their values.
-    async fn keys(&mut self, key: Bytes, range_end: Bytes) -> Result<RangeResponse, Error> {
+    async fn read_keys(&mut self, key: Bytes, range_end: Bytes) -> Result<RangeResponse, Error> {
         let request = RangeRequest {
             key,
             range_end,
@@ -408,7 +413,9 @@ impl Follower {
 
     /// Returns the group's current revision, from the header of a minimal read.
     async fn fetch_group_revision(&mut self) -> Result<i64, Error> {
-        let response = self.keys(Bytes::from_static(b"\0"), Bytes::new()).await?;
+        let response = self
+            .read_keys(Bytes::from_static(b"\0"), Bytes::new())
+            .await?;
         Ok(response.header.map_or(0, |header| header.revision))
     }
 

@@ -1,8 +1,12 @@
-//! Imports a group for a tenant of a cluster, when a backup is restored or a group is replaced. The new group is recorded in the
-//! directory, filled with data, replicated to a quorum of its voters, and finally given the tenant's name and credentials.
+//! Imports a snapshot as a new group that takes over a tenant, when a backup is restored or a group is replaced. A *tenant* is the
+//! identity in a group's client certificates, so the tenant's clients reach the new group with the certificates that they have.
 //!
-//! The directory is the Raft group that stores the records of a cluster's nodes and groups. A tenant is the identity in a group's
-//! client certificates. A node's `Wish` is its desired state. `directory.survey` is the cluster's status as last fetched.
+//! `Takeover::run` has three steps:
+//! 1. It records the new group in the *directory*, the Raft group that stores the records of a cluster's nodes and groups.
+//! 2. It uploads the data to one node, the *importer*, and waits until at least a quorum of the voters has the data.
+//! 3. It gives the new group the tenant's name and credentials.
+//!
+//! In a group's record, `voters` is the wanted number of voters, and `nodes` lists the current ones.
 
 use multiraft_proto::admin::{ImportOptions, ImportResponse};
 use multiraft_proto::cluster::group_record::State;
@@ -16,8 +20,8 @@ use crate::cluster::{Directory, Progress};
 use crate::text::{escape, group_title};
 use crate::{Error, Warning};
 
-/// The minimum gap between the tenant's last known revision and the imported group's first revision, so that none is used twice.
-/// It allows for writes during the import, and for writes that the queried replicas have not applied yet.
+/// The minimum gap between the tenant's last known key-value revision and the imported group's first one, so that no revision is used
+/// twice. The gap allows for writes during the import, and for writes that the queried replicas have not applied yet.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The tenant that gets the imported group.
@@ -31,13 +35,15 @@ pub enum Target {
 /// An import that takes over a tenant.
 pub struct Takeover {
     pub target: Target,
-    /// Whether the import continues even if the old group cannot commit the entry about its replacement, or report its revision.
+    /// Whether the import continues even if the old group cannot report its revision, or cannot commit the log entry that marks it
+    /// as replaced.
     pub is_forced: bool,
 }
 
 /// Returns the nodes that can take a replica: they are active, are up, and have free space or an unknown capacity (0). An unknown
 /// health counts as up, because a new leader of the directory has not heard from all nodes yet.
 pub fn usable_nodes(directory: &Directory) -> Vec<u32> {
+    // `survey` is the cluster's status as last fetched. A node's `wish` is the state that the operator has requested for it.
     let healthy = directory
         .survey
         .nodes
@@ -78,12 +84,12 @@ impl Takeover {
             matches!(other.state(), State::Creating | State::Active) && other.name == group.name
         };
         let needs_free_name = matches!(self.target, Target::Absent(_)) && !group.name.is_empty();
-        if let Some(holder) = cluster_groups
+        if let Some(name_owner) = cluster_groups
             .iter()
             .find(has_same_name)
             .filter(|_| needs_free_name)
         {
-            let (name, id) = (escape(group.name.as_bytes()), holder.group_id);
+            let (name, id) = (escape(group.name.as_bytes()), name_owner.group_id);
             return Err(directory.refused(format!("the name {name} is taken by group {id}")));
         }
         let default_voters = directory.survey.cluster.unwrap_or_default().default_voters;
@@ -99,15 +105,18 @@ impl Takeover {
         )
     }
 
-    /// Returns the options for the import. Its first revision is `bump_revision` above the tenant's highest revision. `known` is a
-    /// lower bound for that highest revision, for example from a backup.
+    /// Returns the options for the import. The new group's first revision is `bump_revision` plus the highest of these revisions:
+    /// - the snapshot's revision;
+    /// - the current revision of the live group, if there is one;
+    /// - the `first_revision` in the tenant's record, which an earlier import has set;
+    /// - `known_revision`, which the caller knows the tenant to have reached, for example from a backup.
     pub async fn options(
         &self,
         directory: &Directory,
         bump_revision: u64,
-        known: i64,
+        known_revision: i64,
     ) -> Result<ImportOptions, Error> {
-        let (group, highest) = match &self.target {
+        let (group, live_revision) = match &self.target {
             Target::Live(group) => (group, self.highest_revision(directory, group).await?),
             Target::Absent(group) => (group, 0),
         };
@@ -115,7 +124,7 @@ impl Takeover {
         Ok(ImportOptions {
             name: group.name.clone(),
             bump_revision,
-            least_revision: highest.max(group.first_revision).max(known),
+            least_revision: live_revision.max(group.first_revision).max(known_revision),
         })
     }
 
@@ -128,7 +137,7 @@ impl Takeover {
         on_progress: impl FnMut(&Progress),
     ) -> Result<Changed, E> {
         // Step 1: record the new group in the directory.
-        let new = self
+        let new_group = self
             .send_step(directory, Step::Record { importer })
             .await?
             .groups
@@ -136,33 +145,35 @@ impl Takeover {
             .unwrap_or_default();
         // Step 2: upload the data, and wait until the group has enough voters.
         let filling = async {
-            check_nodes(directory, new.voters)?;
+            check_nodes(directory, new_group.voters)?;
             let response = tokio::select! {
-                response = fill(new.group_id) => response?,
+                response = fill(new_group.group_id) => response?,
                 failure = directory.wait_for_failure(importer) => return Err(failure.into()),
             };
             let revision = response.backup.map_or(0, |backup| backup.revision);
-            directory.wait_for_voters(new.group_id, on_progress).await?;
+            directory
+                .wait_for_voters(new_group.group_id, on_progress)
+                .await?;
             // `is_full` means that the imported data already fills the group's storage quota.
             Ok((revision, response.is_full))
         };
         let (revision, is_full) = match Box::pin(filling).await {
             Ok(filled) => filled,
             Err(failure) => {
-                self.undo(directory, &new).await;
+                self.undo(directory, &new_group).await;
                 return Err(failure);
             }
         };
         // Step 3: assign the group to the tenant.
         let assignment = Step::Assign {
-            group_id: new.group_id,
+            group_id: new_group.group_id,
             first_revision: revision,
         };
         let mut changed = self.send_step(directory, assignment).await?;
         for group in changed
             .groups
             .iter()
-            .filter(|it| it.group_id == new.group_id)
+            .filter(|group| group.group_id == new_group.group_id)
         {
             let (title, count, voters) = (group_title(group), group.nodes.len(), group.voters);
             changed.warnings.extend(is_full.then(|| format!(

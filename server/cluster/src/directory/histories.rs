@@ -2,16 +2,20 @@
 //! recovery is an operator's command that forces a group to continue with only some of its members.
 //!
 //! The directory is the cluster's metadata group. It keeps a record of each group's members, and updates it from the reports
-//! (`Sighting`s) of the group's leader. Each quorum recovery raises the group's *epoch*, a number that is derived from its term.
+//! (`Sighting`s) of the group's leader. In a record and in a report, `nodes` lists the voters with data, and `other_members` the rest.
+//! Each quorum recovery raises the group's *epoch*, which is 0 for a group that was never recovered.
+//!
 //! After a split, both sides may report. The members of the losing side become *outcasts*, which export and delete their replicas.
+//! `Directory::record_after_sighting` handles each report. It first calls `is_credible`. A credible report goes to
+//! `record_outcasts_and_epoch`, and any other to `challenge_recorded_voters`.
 //!
 //! The rules are:
 //! - A recovery wins if it was run on a member that the record lists, because the operator has asked for that recovery.
 //! - A recovery on nodes that the record does not list is a *rival*. The directory then *challenges* the recorded voters: it asks them
 //!   to commit one entry, which proves that they still have a quorum. If they do, the rival loses.
-//! - If they do not commit it within 30 s, the rival wins, provided that its epoch and membership are not older than the recorded ones.
+//! - The rival wins if the entry is not committed within 30 s. A rival with an older epoch or membership than the record never wins.
 //!
-//! Without the challenge:
+//! The challenge prevents this failure:
 //! 1. a node is cut off, and an operator recovers the group on it by mistake;
 //! 2. the real group replaces that node, and runs for months;
 //! 3. the node returns with a higher epoch, and the others delete their replicas.
@@ -41,8 +45,8 @@ fn is_recorded_member(group: &GroupRecord, node: u32) -> bool {
     members(group).any(|member| member == node)
 }
 
-/// Whether the report refers to this version of the record. A report counts only for the version that its sender has seen, and never
-/// for a group whose data has been purged.
+/// Whether the report refers to this version (`revision`) of the record. A report counts only for the version that its sender has seen.
+/// It never counts for a group whose data has been purged, or for an unrelated group with the same id.
 fn refers_to_record(record: &GroupRecord, sighting: &Sighting) -> bool {
     sighting.revision == record.revision
         && record.state() != State::Purged
@@ -65,7 +69,8 @@ pub(super) fn record_outcasts_and_epoch(
     if shows_unrecorded_recovery(group, sighting) {
         new_outcasts.extend(members(group));
         group.epoch = sighting.epoch;
-        // The recovery also cancels any move of a replica, and the group's initial members no longer need to bootstrap.
+        // The recovery cancels the current replica move, and the operator's request for certain voters (`destination`).
+        // The group's initial members (`founders`) no longer need to bootstrap.
         group.r#move = None;
         group.destination.clear();
         group.founders.clear();
@@ -77,8 +82,8 @@ pub(super) fn record_outcasts_and_epoch(
 impl Directory {
     /// Whether a report is credible, which means that it comes from the history that the record should follow.
     ///
-    /// A report must refer to the current record, and must not include an outcast. A high epoch does not make up for that, because
-    /// outcasts may learn the survivors' term while they are being removed.
+    /// A report must refer to the current record, and must not include an outcast. This holds even for a report with a high epoch.
+    /// The epoch is derived from the term, and outcasts may learn the winning side's term while they are being removed.
     pub(super) fn is_credible(&self, record: &GroupRecord, sighting: &Sighting) -> bool {
         let includes_outcast = record
             .outcasts
@@ -93,7 +98,7 @@ impl Directory {
         }
         // The report has voters that the record does not know. An ordinary membership change explains them if the report also has a
         // recorded voter, or if the group was never recovered. Otherwise the report comes from a rival.
-        // `configuration` is the log index of a membership.
+        // `configuration` is the index of the log entry that has set the membership.
         let is_not_older =
             (sighting.epoch, sighting.configuration) >= (record.epoch, record.configuration);
         let has_recorded_voter = sighting.nodes.iter().any(is_recorded);
@@ -104,10 +109,11 @@ impl Directory {
         is_not_older && (has_recorded_voter || was_never_recovered || has_challenge_timed_out)
     }
 
-    /// Records the history of a report that is not credible as a rival, and starts the challenge.
+    /// Handles a report that is not credible: remembers its unrecorded nodes as a rival, and starts the challenge.
     ///
-    /// The challenge reuses the *fence*, a log entry that normally makes a group refuse a former name. The returned record has a
-    /// `pending` fence, which asks the group to commit that entry. No record is returned if a fence is pending already.
+    /// Returns the group's new record, whose `pending` field asks the recorded voters to commit a *fence* entry. A fence normally makes
+    /// a group refuse its former name, but here only the commit matters. Returns `None` if no challenge starts, or if a fence is
+    /// pending already.
     pub(super) fn challenge_recorded_voters(
         &mut self,
         record: &GroupRecord,

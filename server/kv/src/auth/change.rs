@@ -29,8 +29,8 @@ impl Auth {
     /// Applies a change. A refused change has no effect.
     pub(crate) fn change(&mut self, change: Change) -> Result<(), Refusal> {
         match change {
-            // A group that was restored from a backup has a placeholder ("blank") token key. This form of the request only replaces
-            // that placeholder, and never enables authentication.
+            // A group that was restored from a backup has a placeholder ("blank") token key. With `replaces_blank_key`, the request
+            // only replaces that placeholder, and never enables authentication.
             Change::Enable(request) if request.replaces_blank_key => {
                 if self.has_blank_key() {
                     self.set_token_key(&request.token_key)?;
@@ -38,6 +38,7 @@ impl Auth {
                 Ok(())
             }
             Change::Enable(request) => self.enable(&request.token_key),
+            // Authentication is enabled for as long as a token key exists.
             Change::Disable(_) => {
                 if self.key.take().is_some() {
                     self.raise_revision();
@@ -59,8 +60,8 @@ impl Auth {
     /// Returns an upper bound for the cost of applying a change: the number of users and roles that it visits (`Work::looks`), and
     /// the bytes that it reads and rewrites.
     ///
-    /// *Granted bytes* are the size of all users' role memberships and permissions. A grant that would raise them above
-    /// [`MAX_GRANTED_BYTES`] is refused.
+    /// Fails if a grant would raise `granted_bytes` above [`MAX_GRANTED_BYTES`]. That field is the total size of all users' role
+    /// memberships and permissions. A role's permissions count once for each *member*, which is a user who has the role.
     pub(crate) fn work_of(&self, change: &Change) -> Result<Work, Refusal> {
         let accounts = || self.users.values().map(|user| &user.account);
         let members_of = |role| accounts().filter(move |user| user.roles.contains(role));
@@ -70,7 +71,7 @@ impl Auth {
                 .map_or(0, |user| bytes_of(&user.account))
         };
         let role_row_bytes = |name| self.roles.get(name).map_or(0, bytes_of);
-        // `copied_bytes` is the size of the rewritten rows, and `added_bytes` is the growth of the granted bytes.
+        // `copied_bytes` is the size of the rewritten rows, and `added_bytes` is the growth of `granted_bytes`.
         let (copied_bytes, added_bytes) = match change {
             Change::UserGrantRole(request) => {
                 let role = self.roles.get(&request.role);
@@ -110,7 +111,7 @@ impl Auth {
         })
     }
 
-    /// Raises the auth revision after a change. Callers that were identified at an earlier revision must retry.
+    /// Raises the auth revision after a change. A request whose client was authenticated at an earlier revision must be retried.
     fn raise_revision(&mut self) {
         self.revision += 1;
         // The state row holds the auth revision and the token key.
@@ -248,8 +249,10 @@ impl Auth {
         Ok(())
     }
 
-    /// Grants a permission to a role, whose permissions are sorted by their first keys. As in etcd, the new permission is compared only
-    /// with the first one that starts at the same key. It replaces that permission if their ranges are equal, and is added otherwise.
+    /// Grants a permission to a role. A role's permissions are sorted by the start keys of their ranges.
+    ///
+    /// Several permissions may have the same start key. As in etcd, the new permission is compared only with the first of them. The new
+    /// permission replaces that one if their ranges are equal, and is inserted after all of them otherwise.
     fn grant_permission(&mut self, request: AuthRoleGrantPermissionRequest) -> Result<(), Refusal> {
         let new = request.perm.ok_or(AuthRefusal::PermissionNotGiven)?;
         let is_nonempty_range = match &*new.range_end {
@@ -296,6 +299,8 @@ impl Auth {
     }
 
     /// Checks the size of a user, stores the user, and raises the auth revision.
+    ///
+    /// `password_revision` is the auth revision at which the password was set. The user's tokens from earlier revisions are invalid.
     fn commit_user(
         &mut self,
         account: authpb::User,
@@ -307,7 +312,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Stores a user and recomputes its key ranges, without raising the auth revision.
+    /// Stores a user and recomputes the key ranges that it may access, without raising the auth revision.
     fn write_user(&mut self, account: authpb::User, password_revision: u64) {
         let name = name_of(&account.name);
         let row = AuthRow::User {
@@ -321,7 +326,7 @@ impl Auth {
         user.recompute_ranges(&self.roles, &mut self.granted_bytes);
     }
 
-    /// Checks the size of a role, stores it, updates its members, and raises the auth revision.
+    /// Checks the size of a role, stores it, recomputes the key ranges of its members, and raises the auth revision.
     fn commit_role(&mut self, role: Role) -> Result<(), Refusal> {
         check_size(&role.name, &role)?;
         let name = role.name.clone();

@@ -29,7 +29,8 @@ use crate::groups::records::now;
 
 /// The minimum time between two scans. A scan compares all local replicas with their records.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
-/// Stretches the period to this multiple of a scan's duration, up to ten times `SCAN_PERIOD`. Scans then take 0.2 % of a core.
+/// The time between two scans is this multiple of a scan's duration, so that scans take 0.2 % of a core. For example, a scan of 4 ms
+/// gives 2 s. The result is kept between one and ten times `SCAN_PERIOD`.
 const SCAN_PAUSE_FACTOR: u32 = 500;
 
 impl Replicas for Agent {
@@ -78,7 +79,7 @@ impl Replicas for Agent {
     /// Returns the bytes sent and the total bytes of the snapshot transfer to `peer`, if one is running.
     fn snapshot_progress(&self, group: GroupId, peer: NodeId) -> Option<(u64, u64)> {
         let mut transfers = self.node.transport.transfers().into_iter();
-        let transfer = transfers.find(|(it, _)| (it.group, it.to) == (group, peer));
+        let transfer = transfers.find(|(id, _)| (id.group, id.to) == (group, peer));
         transfer.map(|(_, bytes)| bytes)
     }
 }
@@ -91,8 +92,8 @@ impl Agent {
 
     /// Calls `decide` with a view of the current records and the local replicas.
     pub(super) fn with_steward<T>(&self, decide: impl FnOnce(&Steward) -> T) -> T {
-        // The catalog is the local copy of the records. It is current if the directory's leader has responded recently. That contact
-        // is checked first, so that the records below are at least as new as the version that the leader has confirmed.
+        // The catalog is the local copy of the records. It is current if the directory's leader has responded recently.
+        // This check must precede the read of the catalog. The catalog is then at least as new as the leader's response.
         let is_catalog_current = self.records().recent_leader_contact().is_some();
         decide(&Steward {
             node: self.node.about.node,
@@ -103,9 +104,12 @@ impl Agent {
     }
 
     /// Spawns `reconcile` for each group that differs from its record, at most one at a time per group. Never returns.
+    ///
+    /// A group is checked when its record changes, when its reconciliation ends, and in each scan.
     pub(super) async fn run_steward(self: Arc<Self>) {
         let (mut reconciliations, mut groups_in_progress) = (JoinSet::new(), BTreeSet::new());
-        // A position is a version of the records: their generation and their revision. `(0, 0)` precedes all changes.
+        // A position is a version of the records, as a pair. The first number rises with each recovery of the directory, and the second
+        // with each change. `(0, 0)` precedes all changes.
         let (mut changes, mut last_seen_position, mut next_scan) =
             (self.records().changes(), (0, 0), Instant::now());
         changes.mark_changed();
@@ -178,7 +182,7 @@ impl Agent {
         match action {
             Action::Wait | Action::ConfirmLeadership => {}
             Action::Bootstrap(initial_members) => {
-                // `founding` adds the current command format to the membership of a new group.
+                // `founding` records the current version of the log entries' encoding in the new group's membership.
                 host.bootstrap(group, convert::founding(initial_members))
                     .await?;
             }
@@ -188,11 +192,11 @@ impl Agent {
             Action::Propose(command) => {
                 host.propose_within(group, command, READ_TIMEOUT).await?;
             }
-            // `refusal` is the update that the directory receives if the group refuses the change.
-            Action::Change(change, refusal) => {
+            // The directory receives `update_if_refused` if the group refuses the membership change.
+            Action::Change(change, update_if_refused) => {
                 let changed =
                     timeout(2 * CONTACT_LIFETIME, host.change_membership(group, *change)).await?;
-                if let Some(update) = refusal.filter(|_| changed.is_err()) {
+                if let Some(update) = update_if_refused.filter(|_| changed.is_err()) {
                     self.queue_update(group, update);
                 }
             }

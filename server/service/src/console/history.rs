@@ -33,6 +33,7 @@ struct Counters {
     cpu_time: Duration,
     committed_entries: u64,
     log_syncs: u64,
+    /// The number of log entries that have been synced to the disk.
     durable_entries: u64,
 }
 

@@ -1,12 +1,15 @@
 //! Runs a node that was started with `--wait-for-cluster` and an empty disk, until it has a node id.
 //!
-//! Such a node knows only its *seat*, which is the fixed number of its machine. Each new disk in a seat gets a new node id. The
-//! node gets its id in one of two ways:
+//! Such a node knows only its *seat*, which is the fixed number of its machine. A machine keeps its seat when its disk is replaced,
+//! but needs a new node id. The messages call a waiting node itself a (blank) seat. The node gets its id in one of two ways:
 //! - An existing cluster assigns it.
-//! - An operator tells this node to create ("found") the cluster. That *order* is a file in the data directory.
+//! - An operator tells this node to create ("found") the cluster, with `cluster init --waiting-seat`. The command leaves this *order*
+//!   as a file in the data directory.
 //!
-//! The node has no log and no transport yet. Its metrics port serves the health probes. Its Raft port serves one kind of request,
-//! with which a node that has an order checks that no other node is also about to create a cluster:
+//! A node *accepts* its order only after all other nodes that it contacts have responded that they wait too, and have no order. This
+//! prevents a second cluster.
+//!
+//! The node has no log and no transport yet. Its metrics port serves the health probes. Its Raft port serves only this check:
 //! ```text
 //! request    the 8 bytes of REQUEST
 //! response   the 8 bytes of RESPONSE | u32 seat | u8 has_order
@@ -81,7 +84,8 @@ pub(super) async fn wait_for_id(
         None => None,
     };
     multiraft_logdb::create_private_dir(&config.data_dir)?;
-    // The notice tells the operator's command why the cluster has not been created yet.
+    // The notice is a file that tells the operator's command why the cluster has not been created yet. `NO_RESPONSE` is the reason
+    // until this node has read an order.
     files.write_notice(settings, NO_RESPONSE)?;
     let has_order = AtomicBool::new(false);
     tokio::select! {
@@ -131,7 +135,7 @@ async fn accept_order(
         sleep(RETRY_PAUSE).await;
         let order = files.read_order()?;
         has_order.store(order.is_some(), Ordering::Relaxed);
-        let Some(mut request) = order else {
+        let Some(mut order) = order else {
             continue;
         };
         // The addresses of `--join` come first, and those of `--join-any` follow.
@@ -143,18 +147,18 @@ async fn accept_order(
             Founding::Found(own_index) => {
                 // The file is already gone if the operator's command has withdrawn the order meanwhile.
                 if files.remove_order()? {
-                    request.host.clone_from(&addresses[own_index].host);
-                    return files.store_accepted_order(&request);
+                    order.host.clone_from(&addresses[own_index].host);
+                    return files.store_accepted_order(&order);
                 }
             }
             // Another node with an order and a lower seat number creates the cluster, so this order is dropped.
             Founding::Yield => drop(files.remove_order()?),
-            // The node at this address may belong to a cluster, or may create one. The next iteration asks again.
-            Founding::Await(other) => files.write_notice(
+            // The node at this address does not respond as a waiting node, or has an order too. The next iteration asks again.
+            Founding::Await(blocker_index) => files.write_notice(
                 settings,
                 &format!(
                     "no blank seat waits at {}: start all nodes. If that one has data, a cluster may exist",
-                    addresses[other]
+                    addresses[blocker_index]
                 ),
             )?,
             // `--join` lacks this node's address, so the other seats would never find the new cluster.

@@ -1,17 +1,20 @@
 //! Decides when a node with a full or stuck disk transfers its leaderships to peers, and when it asks for them again.
 //! The node's periodic health evaluation (`Health::step`) calls it. A disk is *stuck* if it hangs or returns errors.
 //!
-//! A period with such a disk is an *outage*. During an outage, the node periodically *searches* for a group that it leads and that a
-//! healthy peer may lead. If it finds one, it attempts to transfer its leaderships.
+//! An *outage* is a period in which the node cannot append log entries. The node then takes three steps, each of which is a `Shift`:
+//! 1. It stops asking for leaderships.
+//! 2. It periodically *searches* for a group that it leads and that a healthy peer may lead. If it finds one, it transfers its
+//!    leaderships.
+//! 3. After the outage, it asks for its leaderships again.
 //!
-//! Repeated outages show that transfers do not help, so each one doubles the *outage delay*. The node waits for that delay before it
-//! transfers leaderships from a full disk, and before it asks to lead again after an outage. Without the delay:
+//! Repeated outages show that transfers do not help, so the node waits for an *outage delay* before steps 2 and 3. The delay is zero at
+//! first, and 5 s after two outages with a transfer. Each further such outage doubles it, up to 80 s. The delay prevents this cycle:
 //! 1. a leader's work fills its disk;
 //! 2. the node transfers its leadership, drops that work, and has free space again;
 //! 3. the new leader's disk fills, and it transfers the leadership back;
 //! 4. the cycle repeats, and the work never ends.
 //!
-//! A leader with a stuck disk serves nothing, so its first transfer is never delayed.
+//! The outage delay applies to step 2 only if the disk is full, because a leader with a stuck disk serves nothing.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -26,12 +29,12 @@ use super::timing::Backoff;
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
-/// The number of past outages from which the outage delay applies. Fewer outages may be unrelated.
+/// The number of outages that have no outage delay, because so few may be a coincidence.
 const UNDELAYED_OUTAGES: u32 = 2;
 /// The maximum number of times that the delay doubles. The delay is capped because a leader with a full disk rejects puts while it
 /// waits, and because the next outage may have another cause.
 const MAX_DOUBLINGS: u32 = 4;
-/// The count of outages is reset after the node has been healthy for this time, plus four times its delay.
+/// The count of outages is reset after the node has been healthy for this time, plus four times the outage delay.
 const RESET_TIME: Duration = Duration::from_secs(60);
 
 /// An instruction to the node to stop or to resume leading groups.
@@ -58,7 +61,7 @@ pub struct Leadership {
     leads_again_at: Option<Duration>,
 }
 
-/// An unbroken period in which the node accepts no log entries.
+/// The state of the current outage.
 #[derive(Debug, Default)]
 struct Outage {
     since: Duration,
@@ -67,6 +70,7 @@ struct Outage {
     known_targets: BTreeSet<NodeId>,
     /// The time of the next search for a group whose leadership can be transferred.
     next_search_at: Duration,
+    /// The growing pause between two transfer attempts within this outage.
     transfer_backoff: Backoff,
     has_transferred: bool,
 }
@@ -113,7 +117,8 @@ impl Leadership {
         shifts
     }
 
-    /// Records that the node has stopped rejecting some groups' entries to save disk space. It may then lead those groups again.
+    /// Schedules `LeadAgain` when the node stops *declining*. A node that is short of disk space declines (rejects) the entries of some
+    /// groups. Once it accepts all entries again, it may lead those groups again.
     pub(super) fn on_declining_ended(&mut self, now: Duration) {
         self.leads_again_at.get_or_insert(now);
     }

@@ -25,6 +25,7 @@ const REQUEST_PADDING_BYTES: usize = 4000;
 /// The padding makes a response larger than a jumbo frame.
 const RESPONSE_PADDING_BYTES: usize = 9500;
 /// A path is lossy after this many *lossy rounds*. In such a round, a probe succeeds and the following health check fails.
+/// The shortest sequence is: check fails, probe succeeds, check fails (round 1), probe succeeds, check fails (round 2).
 const LOSSY_ROUNDS: u32 = 2;
 /// A peer counts as down, and not as lossy, after this many probes have failed in a row.
 const MAX_FAILED_PROBES: u32 = 3;
@@ -163,7 +164,7 @@ impl Peers {
         (peer, sent_at)
     }
 
-    /// Checks all nodes that share a group with this one, and the nodes to which it would forward calls.
+    /// Checks all nodes that share a group with this one, and a sample of the nodes to which it would forward calls (`recorded_nodes`).
     pub fn check_all(&mut self, context: StepContext, actions: &mut Vec<Action>) {
         let all = &context.observed.peers | &context.observed.lookups.recorded_nodes();
         self.send_requests(context.now, &all, actions);
@@ -188,12 +189,13 @@ impl Peers {
                 .is_some_and(|it| it.failed_probes < MAX_FAILED_PROBES)
         }));
         if !self.lossy().is_empty() {
-            // One working path to a peer that knows a leader shows that this node is not isolated. All peers are checked until such a
-            // path is found.
-            let Some((working, _)) = self.responses().find(|(_, it)| it.may_know_leader()) else {
+            // This node is not isolated if one peer passes its health check and knows a leader. All peers are checked until such a
+            // peer is found, and then only that peer is added.
+            let Some((working_peer, _)) = self.responses().find(|(_, it)| it.may_know_leader())
+            else {
                 return self.check_all(context, actions);
             };
-            wanted.insert(working);
+            wanted.insert(working_peer);
         }
         self.send_requests(context.now, &wanted, actions);
     }
@@ -224,8 +226,10 @@ impl Peers {
         self.select_peers(|peer| peer.response.as_ref().is_some_and(is_healthy))
     }
 
-    /// Whether a sick (full, slow or failed) disk could explain why a peer's replicas make no progress. That is the case if the peer
-    /// reports such a disk, or has not been checked yet. A peer that fails to respond has no such excuse, so the result is false.
+    /// Whether a sick (full, slow or failed) disk could explain why a peer's replicas make no progress.
+    ///
+    /// The result is true if the peer reports such a disk, or has not been checked yet. It is false if the peer reports a healthy disk,
+    /// or if its last health check has failed.
     pub fn may_have_sick_disk(&self, node: NodeId) -> bool {
         let has_failed = self
             .by_node
@@ -242,7 +246,9 @@ impl Peers {
         })
     }
 
-    /// Whether this node and the peers that respond are no majority of the checked nodes, and none of those peers knows a leader.
+    /// Whether this node seems isolated, which takes two conditions:
+    /// - Fewer than half of the checked peers respond. Even with this node, they then lack a majority.
+    /// - None of the responding peers knows a leader.
     pub fn is_leaderless_minority(&self) -> bool {
         2 * self.responses().count() < self.by_node.len()
             && !self
@@ -251,6 +257,8 @@ impl Peers {
     }
 
     /// Whether another member has reported a leader of the group, in response to a check that was sent at or after `at`.
+    ///
+    /// A response lists only the groups that have lost their leader, in the sorted list `leaderless`.
     pub fn any_knows_leader(&self, group: GroupId, members: &Configuration, at: Duration) -> bool {
         self.responses()
             .filter(|(node, response)| members.contains(*node) && response.sent_at >= at)

@@ -34,11 +34,12 @@ impl<B: Backend> Lock for LockService<B> {
     async fn lock(&self, request: Request<LockRequest>) -> Reply<LockResponse> {
         // A client may select its group by name. The binding remembers that group name for as long as the call waits.
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
+        // `name` is the name of the lock.
         let (LockRequest { name, lease }, group) = (request.into_inner(), binding.group);
         // A request without a lease gets a new lease.
         let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
-        // `guard` ends the wait with an error if the group loses the name by which the client selected it.
+        // `guard` ends the wait with an error if, for example, the group loses the name by which the client selected it.
         let (entry, header) = binding.guard(queue.join(lease, None).await?.wait()).await?;
         let key = entry.key;
         Ok(Response::new(LockResponse { header, key }))

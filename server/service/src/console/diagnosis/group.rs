@@ -22,7 +22,8 @@ use super::{
 use crate::config::{is_at_quota, is_near_quota};
 use crate::console::directory::Directory;
 
-/// Returns the reason if a replica has *withdrawn*, which means that it has stopped serving but keeps its data.
+/// Returns the reason if a replica has *withdrawn*, which means that it has stopped serving but keeps its data. For example, its log
+/// has diverged from a peer's. The reason is parsed from the replica's failure message.
 fn withdrawal(status: &GroupStatus) -> Option<Withdrawal> {
     Withdrawal::named_in(&status.failure)
 }
@@ -102,8 +103,11 @@ impl Group<'_> {
         self.directory?.catalog.group(self.newest_status.group_id)
     }
 
-    /// Returns the remedy that makes the planner replace the member on `node`. Returns `None` if that node is retired, because the
-    /// planner then replaces the member anyway.
+    /// Returns the remedy that makes the planner replace the member on `node`. The first case that applies decides:
+    /// - A pinned group must be handed to the planner.
+    /// - A replica on a running node must be moved.
+    /// - A retired node needs no remedy (`None`), because the planner replaces its members anyway.
+    /// - Any other node is down, and must be retired.
     ///
     /// `when` is the condition with which the advice begins, such as "Only if node 3 is lost for good".
     fn replacement_remedy(&self, record: &GroupRecord, node: u32, when: &str) -> Option<Remedy> {
@@ -183,7 +187,8 @@ impl Group<'_> {
             };
             return Some((cause, remedy(withdrawal.remedy(), "")));
         }
-        // The last case is a node that responds (its `silence` is empty), but reports no replica of the group.
+        // The last case is a node that responds, but reports no replica of the group. `silence` is the reason why a node does not
+        // respond, so it is empty here.
         (node.silence.is_empty() && self.replica_status(id).is_none()).then(|| {
             let cause = format!("node {id} tells of no replica of it");
             if self.record().is_some_and(|record| !record.is_pinned) {
@@ -207,8 +212,7 @@ impl Group<'_> {
     fn leader_problem(&self) -> Option<Problem> {
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
         if let Some(directory) = self.directory.filter(|_| is_directory(id)) {
-            // This group is the directory itself. `survey` is the cluster's state as its leader sees it, and has the leader
-            // id 0 if there is no leader.
+            // This group is the directory itself. `survey` is its status report, in which the leader id 0 means no leader.
             return (directory.survey.leader == 0)
                 .then(|| planner::without_leader(directory, self.nodes));
         }
@@ -295,7 +299,7 @@ impl Group<'_> {
         if self
             .record()
             .and_then(|record| record.r#move)
-            .is_some_and(|step| step.to == node)
+            .is_some_and(|replica_move| replica_move.to == node)
         {
             return None;
         }
@@ -320,18 +324,17 @@ impl Group<'_> {
             .followers
             .iter()
             .find(|follower| follower.node_id == node);
-        // The lag is the larger of two counts: the leader's entries that the member lacks, and its committed but unapplied entries.
-        let lag = follower.map_or(0, |follower| follower.lag).max(
-            member_status
-                .commit_index
-                .saturating_sub(member_status.applied_index),
-        );
+        let missing_entries = follower.map_or(0, |follower| follower.lag);
+        let unapplied_entries = member_status
+            .commit_index
+            .saturating_sub(member_status.applied_index);
+        let lag = missing_entries.max(unapplied_entries);
         // `is_connected` tells whether any peer has a connection to the node. The only member of a group needs none.
         let is_disconnected = self.newest_status.members.len() > 1
             && self
                 .nodes
                 .iter()
-                .any(|known| known.node_id == node && !known.is_connected);
+                .any(|listed| listed.node_id == node && !listed.is_connected);
         let (health, cause, advice) = if follower
             .is_some_and(|follower| follower.state() == State::Snapshot)
         {
@@ -412,7 +415,7 @@ impl Group<'_> {
             .filter(|replica| is_near_quota(replica.bytes, replica.quota))
             .max_by_key(|replica| is_at_quota(replica.bytes, replica.quota))?;
         let (id, endpoint_flag) = (self.newest_status.group_id, &self.endpoint_flag);
-        // The suggested quota is twice the current quota or size, whichever is larger. A shift by 19 gives twice the number of MiB.
+        // The suggested quota is twice the current quota or size, whichever is larger. `>> 19` is `* 2 / 2^20`.
         let doubled_mib = (quota.max(bytes) >> 19).max(1);
         let raise = if self.record().is_some() {
             remedy(
@@ -445,11 +448,11 @@ impl Group<'_> {
         if !is_at_quota(*bytes, *quota) {
             return Some(self.problem(Health::Quota, cause, remedies));
         }
-        let reached = at_quota(id, &self.newest_status.name);
+        let at_quota_problem = at_quota(id, &self.newest_status.name);
         Some(Problem {
-            cause: format!("{cause} {}", reached.cause),
+            cause: format!("{cause} {}", at_quota_problem.cause),
             remedies,
-            ..reached
+            ..at_quota_problem
         })
     }
 }

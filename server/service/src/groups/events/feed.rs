@@ -181,16 +181,17 @@ impl Stream for Watcher {
                 this.slot = None;
             }
             let mut ring = this.feed.ring.lock();
-            let first = ring.end - ring.events.len() as u64;
-            if this.next < first {
+            let oldest_in_ring = ring.end - ring.events.len() as u64;
+            if this.next < oldest_in_ring {
                 this.has_missed_events = true;
-                return Poll::Ready(Some(Err(Lost(first - this.next))));
+                return Poll::Ready(Some(Err(Lost(oldest_in_ring - this.next))));
             }
             if this.next == ring.end {
                 this.slot = Some(ring.wait());
                 continue;
             }
-            let skipped = usize::try_from(this.next - first).expect("it is within the ring");
+            let skipped =
+                usize::try_from(this.next - oldest_in_ring).expect("it is within the ring");
             let events = ring.events.range(skipped..).take(MAX_FETCHED_EVENTS);
             this.fetched = events.cloned().collect::<Vec<_>>().into_iter();
             this.next += this.fetched.len() as u64;

@@ -85,6 +85,8 @@ impl Batches {
 
 impl HostBackend {
     /// Implements [`Backend::lease_remaining`]: asks the leader about lease `id` until it responds or the request times out.
+    ///
+    /// `needed` is a log index. The leader measures the time only after it has applied that entry.
     pub(super) async fn remaining_at_leader(
         &self,
         group: GroupId,
@@ -105,8 +107,7 @@ impl HostBackend {
         response.unwrap_or(Err(BackendError::Timeout))
     }
 
-    /// Makes one attempt to get the remaining time. The leader must have applied entry `needed`. `None` means that the caller must
-    /// retry.
+    /// Makes one attempt to get the remaining time. `None` means that the caller must retry.
     async fn ask_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {
         let leader = self.events.leader(group)?;
         if leader == self.node_info.node {
@@ -126,7 +127,8 @@ impl HostBackend {
         let response_if_supported = receiver.await.ok()?;
         let Some(response) = response_if_supported else {
             // The leader runs an older version that does not know the request. This replica therefore estimates the time itself.
-            // An older leader never pauses the countdown of a lease, so the estimate must not include pauses either.
+            // The current version pauses a lease's countdown while the group has no leader. An older leader does not, so the estimate
+            // ignores those pauses too.
             let time = self.machine().lease_time_now(group, needed, id)?;
             return Some(time.remaining_without_pauses);
         };
@@ -135,7 +137,8 @@ impl HostBackend {
         Some(remaining.saturating_sub(requested_at.elapsed()))
     }
 
-    /// Returns the remaining time if this node leads, and measures the lease in its current term.
+    /// Returns the remaining time if this node leads, and has applied an entry of its current term (`time.term`).
+    ///
     /// The leadership is not confirmed with a quorum. A deposed leader's result is never too high, because a new leader can only
     /// extend the lease.
     fn remaining_as_leader(&self, group: GroupId, needed: Index, id: i64) -> Option<Duration> {

@@ -5,6 +5,9 @@
 //! 1. Only a healthy member accepts. A member that declines reports its [`Fitness`], which says how well its replica can serve.
 //! 2. If all have declined, the call is offered as a last resort to the members whose fitness is better than the local replica's.
 //!
+//! The fitness values are, from best to worst: `Fit`, `FullLeader` (a leader with a full disk), `Waiting` (for a leader, or to catch
+//! up), `Sick` (a hanging or full disk), and `Unable` (no usable replica).
+//!
 //! If no member accepts, `Forwarder::forward` tries again later, serves the call itself, or fails it.
 
 use std::time::Instant;
@@ -49,7 +52,7 @@ pub(super) struct Offer<'a> {
 /// The outcome of offering a call to all members of a route.
 pub(super) enum OfferOutcome {
     Accepted(Response<Body>),
-    /// A member may accept the call soon.
+    /// No member has accepted the call, but a later attempt may succeed.
     Retry,
     /// This node should handle the call itself, because no member can serve it better.
     Local,
@@ -103,8 +106,9 @@ impl<'a> Offer<'a> {
             };
         };
         let lane = self.reserve_head_and_choose_lane(&outgoing_head)?;
-        // After the timeout, the call is not retried any more.
+        // Retries end `ROUTE_TIMEOUT` after the first attempt.
         let has_timed_out = self.started_at.elapsed() > ROUTE_TIMEOUT;
+        // Round 1: only a fit member accepts.
         let (mut declined, mut has_overdue_member) = (Vec::new(), false);
         for member @ (node, _) in &route.members {
             match self.try_member(route, member, &outgoing_head, lane).await? {
@@ -121,6 +125,7 @@ impl<'a> Offer<'a> {
         if is_electing && is_stream_needing_leader && !has_timed_out {
             return Ok(OfferOutcome::Retry);
         }
+        // Round 2: with this header, any member with a usable replica accepts.
         outgoing_head
             .headers
             .insert(LAST_RESORT, HeaderValue::from_static("1"));
@@ -162,12 +167,12 @@ impl<'a> Offer<'a> {
     fn head_if_forwardable(&self, route: &Route) -> Result<Option<Parts>, Status> {
         let (forwarder, group) = (self.forwarder, route.group_ref.as_ref());
         let mut headers = self.credentials.headers(&self.head, group)?;
-        // The directory id names the cluster in which this node has looked up the receiver.
+        // The header tells the receiver which cluster this node belongs to. The id of its metadata group (the directory) identifies it.
         if let Ok(cluster) = forwarder.agent.cluster() {
             headers.insert(envelope::DIRECTORY, cluster.directory_id.into());
         }
         let has_secret = self.method.kind == Kind::Auth || envelope::has_token(&headers);
-        // A secret may have arrived over TLS if this node's API uses TLS. It must then not cross a plaintext connection to a peer.
+        // A secret is a password or a token. If this node's API uses TLS, a secret must not continue over a plaintext connection.
         let needs_tls = has_secret && forwarder.node.about.has_tls;
         let may_forward = forwarder.has_peer_tls || !needs_tls;
         may_forward
@@ -223,7 +228,7 @@ impl<'a> Offer<'a> {
                 .await?;
             let (body, body_sender) = self.upload.body_for_member();
             let request = Request::from_parts(head.clone(), body);
-            // Only a call that is safe to repeat may be given up before its response.
+            // A call that is safe to repeat is abandoned if the member goes down. The HTTP pages for health and metrics are such calls.
             let response = if self.method.is_repeatable() || is_group_page(head.uri.path()) {
                 connection.call_until_peer_is_down(request).await?
             } else {
@@ -255,10 +260,14 @@ impl<'a> Offer<'a> {
 }
 
 /// Returns the fitness of a member that has declined a call without any effect, or `None` if the member accepted the call.
+///
+/// The response headers are cumulative: `LAST_RESORT` alone means `Waiting`, `SICK` is added for `Sick`, and `LEADS` is added to both
+/// for `FullLeader`.
 fn declined_fitness(headers: &HeaderMap, method: Method) -> Option<Fitness> {
     if !headers.contains_key(DECLINED) {
-        // `ELSEWHERE` marks a call that another node can serve. A lock or election call is not repeated even then, because it may
-        // have joined its wait queue before the replica left the group.
+        // The member has accepted the call, but may have failed it with `ELSEWHERE`, which means that another node can serve it.
+        // That counts as declining, except for a lock or election call. Such a call may have joined its wait queue before the
+        // replica left the group, so it must not be repeated.
         (headers.contains_key(ELSEWHERE) && method.kind != Kind::LockOrElection)
             .then_some(Fitness::Unable)
     } else if headers.contains_key(LEADS) {
