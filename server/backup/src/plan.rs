@@ -1,22 +1,29 @@
 //! Determines which restore points a listing of the bucket offers, and which objects each point needs. This module has no I/O.
 //!
-//! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). The name of such an object is a `Piece`.
-//! That name gives the revision and the time at which the object ends. Its `from` is the revision that a slice follows, or the oldest
-//! revision that a base contains. A restore reads one base and the slices after it.
+//! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). A restore reads one base and the slices after
+//! it. The listing has a `Listed` for each such object, whose `name` (a `Piece`) has these fields:
+//! - `revision` and `time`: where the object ends.
+//! - `from`: the oldest revision that a base contains, or the revision that a slice follows.
 //!
-//! A *gap* is any range of revisions that cannot be restored, for example because the group compacted them before their upload.
-//! A *hole* is the place of a lost slice. A hole is always damage, whereas a gap need not be.
-//!
-//! To restore to a time, that time must be translated into a revision. The header of each object therefore has *marks*, which
-//! record the revision that the group had at certain times.
-//!
-//! The functions divide a sorted listing into ever smaller parts:
+//! The sorted listing is divided into ever smaller parts:
 //! - A *history* has all objects of one tenant (one key-value store, as its clients see it). It can span several groups, because a
 //!   restore can replace the tenant's group.
 //! - A *line* has the objects of one timeline of one group. A quorum recovery or a rollback reuses revisions, and so starts a new
 //!   timeline.
 //! - A *run* is one base, and all slices before the next base.
-//! - A *chain* is a run up to its first hole.
+//! - A *chain* is a run up to its first *hole*, which is the place of a lost slice.
+//!
+//! Example: a run has a base that ends at revision 10, and slices with the revisions 11-20 and 31-40. The slice with 21-30 is lost, so
+//! the chain ends at revision 20.
+//!
+//! A *gap* is any range of revisions that cannot be restored. Unlike a hole, a gap need not be damage: the group may have compacted
+//! those revisions before their upload.
+//!
+//! The main function is `plan`:
+//! 1. It finds the newest line that spans the requested point.
+//! 2. If the point is a time, `revision_at` translates it into a revision. For this purpose, each object's header has *marks*, which
+//!    record the revision that the group had at certain times.
+//! 3. `plan_from_chain` selects the base and the slices for that revision.
 
 use std::fmt;
 use std::time::Duration;
@@ -85,7 +92,7 @@ pub struct Range {
 pub struct Plan {
     pub timeline: Timeline,
     pub moment: Moment,
-    /// Whether the times of the next revisions are lost, so that the group may have had a later revision at the requested time.
+    /// Whether the marks after `moment` are lost, so that the group may have had a later revision at the requested time.
     pub is_approximate: bool,
     pub(crate) point: Point,
     /// A base and its slices.
@@ -108,7 +115,7 @@ impl Plan {
         }
     }
 
-    /// Returns where the chain's object with index `at` ends, relative to the point.
+    /// Returns where the object `chain[at]` ends, relative to the point.
     pub(crate) fn ending(&self, at: usize) -> Ending {
         if at >= self.ended_count {
             Ending::After
@@ -148,8 +155,8 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
 
 /// Splits a history into consecutive parts, and returns each with a flag `is_detached`.
 ///
-/// A detached part consists of slices that continue no base, because a hole precedes them or their base is missing. The other parts
-/// have no such slices.
+/// A slice is *detached* if no base leads to it, because a hole precedes it or its base is missing. The objects of one part are either
+/// all detached, or all reachable from a base.
 pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
     lines(history).flat_map(|mut line| {
         // The last revision that is reachable from a base.
@@ -167,7 +174,7 @@ pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed]
             let is_detached = visit(line.first()?);
             let count = line
                 .iter()
-                .take_while(|it| visit(it) == is_detached)
+                .take_while(|object| visit(object) == is_detached)
                 .count();
             Some((is_detached, line.split_off(..count)?))
         })
@@ -209,15 +216,15 @@ pub fn ranges(line: &[Listed]) -> Vec<Range> {
 /// A function that downloads the header of an object.
 pub type ReadHeader<'a> = &'a dyn Fn(&Listed) -> Result<Header, Error>;
 
-/// Plans the restore of a point, from the newest line that spans the point. `group` is the tenant's newest group.
+/// Plans the restore of a point, from the newest line that spans the point. `group` is the id of the tenant's newest group.
 pub fn plan(
     group: u32,
     history: &[Listed],
     point: Point,
     header: ReadHeader<'_>,
 ) -> Result<Plan, Error> {
-    // The newest group has replaced an earlier one, and has uploaded nothing yet. The end of the history is then not the tenant's
-    // current data, so it must not be restored as such.
+    // If the history ends with another group's object, `group` has replaced that group and has uploaded nothing yet. The history then
+    // lacks the tenant's current data, so a request for the newest point or for a time after its end must fail.
     if let Some(last) = history
         .last()
         .map(|object| object.name)
@@ -229,15 +236,17 @@ pub fn plan(
     }
     // The nearest restorable points before and after the requested one, for the error message.
     let (mut nearest_before, mut nearest_after) = (None::<Moment>, None);
-    // The end time of each object, corrected for writers whose clock was behind. Each line takes its own times from the back.
+    // The end time of each object, corrected for writers whose clock was behind. The loop goes from the newest line to the oldest,
+    // and splits each line's times off the end of this list.
     let mut remaining_end_times = dates::end_times(history);
     for line in lines(history).rev() {
         let end_times = remaining_end_times.split_off(remaining_end_times.len() - line.len());
         let (last, ranges) = (line[line.len() - 1].name, ranges(line));
         let Some(&Range { first, .. }) = ranges.first() else {
             // The line has no base. That is an error only for the newest line, because a deletion in progress briefly leaves an older
-            // line without a base. A nearest point is known exactly if the loop has visited a newer line.
-            if nearest_after.or(nearest_before).is_some() {
+            // line without a base. Any newer line has set one of the nearest points.
+            let has_newer_line = nearest_after.or(nearest_before).is_some();
+            if has_newer_line {
                 continue;
             }
             return Err(Error::NoBase {
@@ -250,13 +259,13 @@ pub fn plan(
             Point::Revision(revision) if revision > last.revision => {
                 // The point is beyond this line, but an older line may reach it. The highest end is kept for the error message.
                 nearest_before = nearest_before
-                    .filter(|known| known.revision > last.revision)
+                    .filter(|highest_end| highest_end.revision > last.revision)
                     .or(Some(Moment::end_of(last)));
                 continue;
             }
             Point::Revision(revision) => {
-                // Use the first object that reaches this revision. A change of etcd's users does not raise the revision, so a
-                // later object with the same revision may contain later changes of users.
+                // Several objects can end at one revision, because a change of etcd's users or roles does not raise the revision.
+                // The first object that reaches the revision is used, because the others have changes from after the point.
                 let earlier_count = line.partition_point(|object| object.name.revision < revision);
                 let end = Moment::end_of(line[earlier_count].name);
                 Some((
@@ -352,13 +361,17 @@ enum TimeLookup {
     BeforeLine,
     /// `moment` has the revision at that time, and `ended_count` is the number of the line's objects that had ended by then.
     Exact { moment: Moment, ended_count: usize },
-    /// Like `Exact`, but the marks of the next revisions are lost to an election, an outage or a wrong clock.
+    /// Like `Exact`, but the revision may be too low: an election, an outage or a wrong clock has lost the marks after `moment`.
     Approximate { moment: Moment, ended_count: usize },
     /// The group may have had this revision at that time, but no object of the line contains it.
     MissingRevision(i64),
 }
 
 /// Finds the revision that the group had at `time`. `end_times` has the end time of each object of the line.
+///
+/// The revision comes from the first of these sources that applies:
+/// 1. The last mark at or before `time`, in the first object that ends after `time`.
+/// 2. The end of the previous object, unless the group may have reached a missing revision by `time`.
 fn revision_at(
     line: &[Listed],
     end_times: &[Time],
@@ -389,6 +402,7 @@ fn revision_at(
         lacks_marks |=
             dates::remove_disordered_marks(&mut marks, line[..ended_count].last(), next.name.time);
     }
+    // Source 1: a mark whose revision is beyond the previous object's end.
     let last_reached_mark = marks
         .iter()
         .filter(|mark| mark.millis <= time.0)
@@ -417,7 +431,7 @@ fn revision_at(
     let Some(previous_end) = previous_end else {
         return Ok(TimeLookup::BeforeLine);
     };
-    // No mark shows a newer revision at `time`. The result is then the previous object's end, in either of two cases:
+    // Source 2: no mark shows a newer revision at `time`. The result is then the previous object's end, in either of two cases:
     // - `is_contiguous`: no revision is missing between that object and `next`.
     // - `was_idle`: a mark shows that the group still had that object's revision at `time`.
     let is_contiguous = next.is_none_or(|Listed { name, .. }| {

@@ -11,14 +11,14 @@ use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 /// Connects to an endpoint. The host name stays the request's authority and the TLS server name.
 pub async fn dial(endpoint: &Endpoint) -> Result<Channel, Error> {
-    if endpoint.uri().host().is_some_and(is_below_localhost) {
+    if endpoint.uri().host().is_some_and(is_localhost_subdomain) {
         endpoint.connect_with_connector(Localhost).await
     } else {
         endpoint.connect().await
     }
 }
 
-fn is_below_localhost(host: &str) -> bool {
+fn is_localhost_subdomain(host: &str) -> bool {
     let parts = host.trim_end_matches('.').rsplit_once('.');
     parts.is_some_and(|(_, domain)| domain.eq_ignore_ascii_case("localhost"))
 }

@@ -141,7 +141,7 @@ pub fn by_caller(payload: Bytes, caller: Caller) -> Result<Bytes, Refusal> {
     }
 }
 
-/// Decodes a payload into its caller and its request. Returns `None` for a well-formed payload that is no such request: a change
+/// Decodes a payload into its caller and its request. Returns `None` for a well-formed payload of another kind: a change
 /// of options, a fence, or a command of a newer version.
 ///
 /// An empty payload is invalid in every version.
@@ -172,8 +172,8 @@ pub(crate) fn decode_operation(payload: Bytes) -> Result<Option<Operation>, Refu
     if let Some(request) = command.command {
         return Ok(Some(operation(request, false)));
     }
-    // The payload is no command of format 1. From here on a failure to decode gives `None`, and not an error. `None` halts the replica,
-    // just as a replica that knows only format 1 halts at this entry. After an error the replica would skip the entry and continue.
+    // The payload is not a command of format 1, so a replica that knows only format 1 halts at this entry. If this replica cannot decode
+    // the payload either, it must halt too, which the result `None` causes. An error would make it skip the entry and continue.
     let command = Command2::decode(payload.clone()).ok();
     Ok(match command.and_then(|command| command.command) {
         Some(Request2::LargeTxn(txn)) => Some(operation(Request::Txn(txn), true)),

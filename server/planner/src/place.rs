@@ -1,6 +1,7 @@
 //! Chooses the initial voters of a new group.
 //!
-//! The cluster's nodes are partitioned into *cells*, and all voters of a new group come from one cell.
+//! The cluster's nodes are partitioned into *cells*, and all voters of a new group come from one cell. The *weight* of a node or a
+//! cell is its disk capacity. `place` ranks the cells, and takes the voters from the best cell that has enough usable nodes.
 
 use crate::cell::Cell;
 use crate::choice::{Offer, jitter, tie_breaker};
@@ -15,14 +16,15 @@ impl Planner {
     ///
     /// The group goes to the cell with the best spread over zones, and among equal cells to the emptiest. A zone is a failure domain.
     pub fn place(&mut self, id: u32, voters: usize) -> Result<Vec<u32>, PlaceError> {
-        // The lowest rank wins: the fewest voters that share a zone, then the fewest replicas for the cell's capacity (`weight`).
+        // The lowest rank wins: the fewest voters that share a zone, then the fewest replicas per unit of weight.
         let rank = |(cell_id, cell): (&u32, &'_ Cell)| {
-            // The inverted id gives a cell another hash than the node with the same id.
+            // `tie_breaker` hashes a group's id with a node's id. The cell's id is inverted, so that cell 3 and node 3 hash differently.
             let tie_breaker = tie_breaker(id, !*cell_id);
             // A few groups are added pseudo-randomly to the cell's load, so that the cells are not chosen in a fixed cycle.
             let estimated_groups = cell.replicas / voters.max(1);
             let replicas = cell.replicas + jitter(estimated_groups, tie_breaker) * voters;
             (
+                // `receivers_by_zone` has each zone's number of nodes that may take a replica.
                 same_zone_pairs(&cell.receivers_by_zone, voters),
                 (replicas as f64 / cell.weight).to_bits(), // non-negative floats sort like their bits
                 tie_breaker,
@@ -33,7 +35,8 @@ impl Planner {
         cells.sort_unstable();
         // The largest number of voters that any cell has provided so far.
         let mut usable = 0;
-        // The first pass (`Tight`) avoids nearly full disks. The second pass accepts them, and runs only if the first finds no cell.
+        // `min_space` is the lowest rating of free space that a disk may have. The first pass avoids nearly full disks, which are rated
+        // `LastResort`. The second pass accepts them, and runs only if the first finds no cell.
         for min_space in [FreeSpace::Tight, FreeSpace::LastResort] {
             for (.., cell_id) in &cells {
                 let group =
@@ -51,8 +54,10 @@ impl Planner {
         })
     }
 
-    /// Chooses voters in a cell. Tries a few different tie-breaks, to find voters whose preferred leader does not already lead more
-    /// than its share of the cell's groups. The preferred leader is the voter that should lead, and follows from the group's id.
+    /// Chooses voters in a cell, such that leadership stays balanced.
+    ///
+    /// A group's id determines which of its voters should lead (the *preferred leader*). That node may already lead more than its
+    /// share of the cell's groups. The choice is then repeated a few times, with different tie-breaks.
     fn pick_voters_with_fair_leader(
         &self,
         id: u32,
@@ -69,8 +74,8 @@ impl Planner {
                 host.leads as f64 <= share * (1.0 + LEADER_SLACK)
             })
         };
-        // Each attempt flips different high bits of the group id, and so breaks ties differently. Attempt 0 flips no bit. It is the
-        // fallback, and is accepted whatever its leader.
+        // Each attempt flips different high bits of the group id, and so breaks ties differently. If all attempts from 1 on fail, the
+        // result is that of attempt 0 (the unchanged id), whatever its leader.
         let pick_voters =
             |attempt: u32| self.pick_voters(id ^ attempt.reverse_bits(), wanted, cell, min_space);
         (1..LEADER_ATTEMPTS)

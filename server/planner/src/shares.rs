@@ -3,9 +3,11 @@
 //! A cell is a set of nodes that share groups. Its load is first divided among its zones (failure domains), and then among the
 //! nodes of each zone by weight. A node's weight is its disk capacity, and `Host` is the planner's record of a node.
 //!
-//! Only *staying* nodes have a share: those that are in maintenance, or active and not dead.
+//! Only *staying* nodes have a share: the active nodes that are not dead, and the nodes in maintenance.
 //!
 //! Each group's voters should be spread evenly over the zones. That rule gives each zone a minimum and a maximum number of replicas.
+//! For example, a group with three voters in two zones has one or two voters in each zone. With 100 such groups, each zone has between
+//! 100 and 200 replicas, whatever its weight.
 
 use std::collections::BTreeMap;
 
@@ -62,12 +64,13 @@ struct Zone {
 #[derive(Debug)]
 pub(crate) struct Shares {
     pub measure: Measure,
+    /// The zones by their number (`Host::zone`).
     zones: BTreeMap<usize, Zone>,
 }
 
 impl Shares {
-    /// Calculates the shares. Bytes are balanced only within each zone. Replicas are divided among the zones by weight, within each
-    /// zone's minimum and maximum.
+    /// Calculates the shares for the cell that consists of `nodes`. Bytes are balanced only within each zone. Replicas are divided among
+    /// the zones by weight, within each zone's minimum and maximum.
     pub fn new(planner: &Planner, nodes: &[u32], measure: Measure) -> Self {
         let hosts = || nodes.iter().map(|node| &planner.hosts[node]);
         let mut zones = BTreeMap::<usize, Zone>::new();
@@ -76,8 +79,8 @@ impl Shares {
             zone.nodes += 1;
             zone.weight += host.weight;
             zone.load += measure.load_of(host);
-            // Index 0 counts the replicas that must stay in their zone, such as those that the operator has placed. Both bounds
-            // start at that number.
+            // `replicas_by_size[0]` counts the node's replicas that must stay in their zone, such as those that the operator has placed.
+            // Both bounds start at that number.
             zone.min_replicas += host.replicas_by_size[0] as f64;
             zone.max_replicas = zone.min_replicas;
             // For bytes, this share is final. For replicas, `divide_by_weight` replaces it.
@@ -85,7 +88,7 @@ impl Shares {
         }
         let mut shares = Self { measure, zones };
         if matches!(measure, Measure::Replicas) {
-            // The index into `replicas_by_size` is a group's number of voters.
+            // From index 1 on, `replicas_by_size[n]` counts a node's replicas of groups with `n` voters.
             for voters in 1..=MAX_REDISTRIBUTED_VOTERS {
                 let replicas: usize = hosts().map(|host| host.replicas_by_size[voters]).sum();
                 let group_count = replicas as f64 / voters as f64;
@@ -151,6 +154,8 @@ impl Shares {
 
 /// Spreads a group's voters evenly over zones. Returns `(per_zone, remainder)`: the number of voters in each zone that has enough
 /// nodes, and the number of voters that are left over.
+///
+/// For example, 6 voters in zones of 1, 3 and 3 nodes give `(2, 1)`: the zones get 1, 2 and 2 voters, and one voter is left over.
 pub(crate) fn spread_over_zones(nodes_by_zone: &[usize], voters: usize) -> (usize, usize) {
     let (mut per_zone, mut remainder) = (0, voters);
     // Each pass gives one more voter to every zone that has a spare node, if enough voters remain for all those zones.

@@ -1,4 +1,6 @@
 //! Reads etcd's YAML configuration file for `multiraft etcd --config-file`, and converts its fields into flags.
+//!
+//! `multiraft etcd` runs a node in place of an etcd member. The module `table` lists the flags that this command knows.
 
 use multiraft_server_service::config::decode_text;
 use multiraft_server_service::config::spelling::parse_switch;
@@ -51,7 +53,8 @@ fn tls_flags(side: &str, name: &str, section: &Value) -> Result<Vec<(String, Str
     Ok(flags)
 }
 
-/// Converts the fields of `discovery-config` that turn discovery on into flags. `Flags::with_file` then refuses those flags.
+/// Returns a flag for each field of `discovery-config` that enables discovery. Discovery is unsupported, so `Flags::with_file` then
+/// refuses those flags.
 fn discovery_flags(section: &Value) -> Result<Vec<(String, String)>, String> {
     let fields = section.fields()?;
     let mut flags = Vec::new();
@@ -74,7 +77,8 @@ fn non_null_fields(fields: &Fields) -> impl Iterator<Item = (String, &Value)> {
 
 /// Converts a field into a flag's name and value.
 ///
-/// A flag cannot hold a mapping. Such a value is an error only if the field is an etcd flag that `multiraft etcd` does not ignore.
+/// `Value::text` returns `None` for a value that no flag can hold, such as a YAML mapping. Such a value is an error only for an etcd
+/// flag that `multiraft etcd` handles.
 fn to_flag(name: String, value: &Value) -> Result<(String, String), String> {
     match value.text() {
         Some(text) => Ok((name, text)),

@@ -17,11 +17,12 @@ pub async fn check_port(group: &GroupRef, port: u16, options: &Options) -> Resul
     if port == 0 {
         return Ok(());
     }
+    // A survey has the status of each endpoint.
     let survey = Survey::of(options).await?;
-    let known: Vec<_> = survey.statuses.iter().collect();
+    let statuses: Vec<_> = survey.statuses.iter().collect();
     let is_conflict =
         |other: &GroupStatus| other.port == u32::from(port) && !group.refers_to(other);
-    match find_group(is_conflict, &known, options, |node| {
+    match find_group(is_conflict, &statuses, options, |node| {
         Warning::PortUnchecked { node, port }
     })
     .await?
@@ -87,6 +88,7 @@ pub async fn port_addresses(
     }
     let mut addresses = Vec::new();
     for member in members {
+        // Each status lists at most one replica, because only this group was requested.
         match member.map(|mut status| status.groups.pop().unwrap_or_default()) {
             Ok(replica) if !replica.port_address.is_empty() => addresses.push(replica.port_address),
             // The member is a witness (a voter without data), or has not tried to open the port yet.

@@ -68,8 +68,8 @@ impl Importer {
             options: Some(options),
         };
         let (sender, receiver) = mpsc::channel(PARTS_QUEUED);
-        // `--bump-revision` raises the revision of the imported data. An older node would silently ignore that option. With that
-        // option, the header is therefore preceded by a request without a group, which an older node refuses.
+        // `--bump-revision` raises the revision of the imported data, but an older node would silently ignore the option. If the
+        // option is set, the stream therefore begins with a version check: a request without a group, which an older node refuses.
         let options_with_bump = header
             .options
             .clone()

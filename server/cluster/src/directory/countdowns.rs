@@ -1,8 +1,8 @@
 //! Countdowns until a deleted group is purged (erased for good), and until a node's maintenance ends.
 //!
 //! The directory is the Raft group that stores a record for each node and group. A countdown runs only while the directory has a
-//! leader, and ignores the wall clock. Otherwise: 1. a node starts with its clock a day ahead; 2. it leads the directory for a
-//! moment; 3. every deleted group is purged.
+//! leader, and ignores the wall clock. With the wall clock, a node whose clock is a day ahead would purge every deleted group as soon
+//! as it became the directory's leader.
 //!
 //! The leader saves the remaining times in the records, and the next leader continues from there. An election can therefore only
 //! lengthen a countdown. The end dates in the records are for display, and for leaders that run an earlier release.
@@ -62,6 +62,7 @@ impl Countdowns {
     pub fn on_tick(&mut self, now: Duration) {
         self.is_saving = self.next_save <= now;
         if self.is_saving {
+            // The next interval is as long as the leadership so far, so the saves come at 30 s, 60 s, 120 s, and so on.
             self.next_save = now + now.min(self.max_interval);
         }
     }
@@ -93,8 +94,10 @@ impl Directory {
     /// Returns a copy of a live group's record, marked as deleted.
     ///
     /// The purge date is later than that of every earlier group with this name, because commands use that date to find the most
-    /// recently deleted group. Otherwise: 1. two groups with one name are deleted in turn, the second after the clock was set back;
-    /// 2. `group delete NAME --now` purges the first group.
+    /// recently deleted group. Without this rule:
+    /// 1. A group is deleted, and a second group takes its name.
+    /// 2. The clock is set back, and the second group is deleted.
+    /// 3. `group delete NAME --now` purges the first group instead of the second.
     pub(super) fn marked_as_deleted(&self, group: &GroupRecord) -> GroupRecord {
         let same_name = self
             .catalog
@@ -142,9 +145,10 @@ impl Directory {
         }
     }
 
-    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved.
+    /// Adds to `changed` the deleted groups whose countdown has expired or must be saved. The record of an expired group becomes a
+    /// tombstone, which marks the group as purged. `self.now.led` is the time since this node became leader.
     ///
-    /// A fence is the entry that records a deletion in the group's own log. A group is skipped until its own log
+    /// A deletion is also written to the group's own log, as an entry that is called a *fence*. A group is skipped until its log
     /// has the deletion, which means that it has no pending fence.
     pub(super) fn count_down_purges(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         for &id in self.purges.deadlines.keys() {

@@ -29,8 +29,8 @@ pub fn refused(why: impl std::fmt::Display) -> Status {
     Status::failed_precondition(format!("nothing was changed: {why}"))
 }
 
-/// Returns the epoch of a term. An epoch is a range of `TERM_LEAP` terms, and each quorum recovery jumps into the next one. The
-/// term alone therefore shows that a group was recovered.
+/// Returns the epoch of a term. An epoch is a range of `TERM_LEAP` terms. Each quorum recovery raises the group's term into the next
+/// epoch, so the term alone shows that a group was recovered.
 pub(super) fn epoch(term: Term) -> u64 {
     term.0 / TERM_LEAP
 }
@@ -41,11 +41,15 @@ pub(crate) fn has_member(sighting: &Sighting, node: u32) -> bool {
     sighting.nodes.contains(&node) || sighting.other_members.contains(&node)
 }
 
-/// Whether a leader's report shows a quorum recovery that the group's record lacks. Such a report has a higher epoch than the record.
-/// It also omits a recorded member, other than the one that a replica move is removing.
+/// Whether a sighting shows a quorum recovery that the group's record lacks. Both of these conditions must hold:
+/// - The sighting has a higher epoch than the record.
+/// - The sighting lacks a recorded member. The source node (`from`) of a replica move in progress does not count.
 pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting) -> bool {
     let has_left_without_move = |node: &u32| {
-        !has_member(sighting, *node) && group.r#move.is_none_or(|step| step.from != *node)
+        !has_member(sighting, *node)
+            && group
+                .r#move
+                .is_none_or(|replica_move| replica_move.from != *node)
     };
     sighting.epoch > group.epoch
         && group
@@ -56,7 +60,7 @@ pub(crate) fn shows_unrecorded_recovery(group: &GroupRecord, sighting: &Sighting
 }
 
 /// Whether an export file of this age must still be kept. An outcast saves its replica in such a file before it deletes the
-/// replica. The file is deleted early if the tenant's group is purged, which means permanently deleted.
+/// replica. The file is kept for `RETENTION_MILLIS`, or until its group is purged (deleted for good).
 pub fn is_export_kept(catalog: &Catalog, group: u32, age: Duration) -> bool {
     age < Duration::from_millis(RETENTION_MILLIS) && !is_purged_tenant(catalog, group)
 }
@@ -92,8 +96,10 @@ pub fn check_survivor(
             )))
         }
         // Survivors that form a quorum can normally elect a leader. Recovering them is unsafe, because one of them could meanwhile
-        // commit entries with a member that is considered lost. The exception is a pinned group, whose members the operator chooses. It
-        // can have a witness (a voter without data), and a quorum that includes a witness may still need a recovery.
+        // commit entries with a member that is considered lost.
+        //
+        // A pinned group, whose members the operator chooses, is exempt. Its survivors may include a witness (a voter without data),
+        // and may then be unable to elect a leader although they form a quorum.
         Some(record) if survivors_form_quorum && !record.is_pinned => {
             Err(refused(RecoveryRefusal::HasQuorum))
         }
@@ -112,13 +118,14 @@ pub struct Recovery {
     newest: Records,
     /// The nodes that were asked for their copies, and whether each has responded.
     has_responded: BTreeMap<u32, bool>,
-    /// Whether a survivor is in contact with a directory leader that the founder cannot reach.
+    /// Whether another node is in contact with a leader of the directory. The directory then still works, and needs no recovery.
     has_leader: bool,
     /// A node whose copy diverges from the copies that were received before it.
     divergent_node: Option<u32>,
 }
 
-/// The next step of the founder, which is the node that runs the recovery.
+/// The next step of a directory recovery. Its founder calls `Recovery::next`, takes the step, and passes each response to
+/// `Recovery::on_copy`, until the step is `CreateDirectory`.
 #[derive(Debug)]
 pub enum Next {
     /// Ask a survivor for its copy, and reserve ("claim") that node so that no concurrent recovery can use it.
@@ -127,9 +134,11 @@ pub enum Next {
     Probe(NodeRecord),
     /// Create the new directory with these records. They must be stored on the listed survivors first, and on the founder last.
     ///
-    /// The generation of the records rises with each recovery, and the highest one wins. The opposite order could lose changes:
+    /// The records have a *generation* number, which rises with each recovery. When two copies meet, the higher generation wins.
+    /// Storing the records on the founder first could therefore lose changes:
     /// 1. The founder stores the new generation and fails before any other node has it.
-    /// 2. The other nodes recover with a lower generation, and run for months.
+    /// 2. The other nodes run their own recovery, and then run for months. Their generation may be lower, because the number also
+    ///    depends on the founder's id.
     /// 3. The founder returns, and its outdated records win.
     CreateDirectory(Records, Vec<NodeId>),
 }

@@ -1,8 +1,10 @@
 //! The rules for seats. A seat is a machine's fixed number, which survives the loss of its disk.
 //!
-//! Each new disk of a seat gets a new node id, so the other nodes never mistake it for the old disk. A seat with an empty disk is
-//! *blank*. [`founding`] decides whether a blank seat may create a new cluster. [`check_healed`] checks whether the cluster has
-//! replaced the replicas on a seat's lost disk. A starting node calls the first function, and the readiness check calls the second.
+//! Each new disk of a seat gets a new node id, so the other nodes never mistake it for the old disk. For example, the ids 3, 10003 and
+//! 20003 belong to successive disks of one seat. A seat with an empty disk is *blank*.
+//!
+//! - A starting node calls [`founding`], which decides whether a blank seat may create a new cluster.
+//! - The readiness check calls [`check_healed`], which checks whether the cluster has replaced the replicas on a seat's lost disk.
 
 use multiraft_proto::cluster::{GroupRecord, NodeRecord};
 
@@ -38,7 +40,7 @@ pub enum Founding {
     Found(usize),
     /// Query again, because the node at this address may belong to a cluster, or may create one.
     Await(usize),
-    /// Drop the request in favour of a candidate with a lower seat number.
+    /// Stop being a candidate, because a seat with a lower number is one too.
     Yield,
     /// Fail, because no listed address is the candidate's own, so the other seats would never find it.
     Unlisted,
@@ -49,9 +51,11 @@ pub enum Founding {
 /// `responses` has one entry per address, with `None` if no blank seat has responded there. The first `join_count` addresses are those
 /// of `--join`, which every candidate queries. Only a seat among them may create the cluster, so that all candidates see each other.
 ///
-/// A missing response blocks the creation, because a cluster may exist there. Otherwise: 1. a seat loses its disk; 2. the other nodes
-/// are restarting, and do not respond; 3. a script repeats `cluster init` on the blank seat; 4. a second cluster serves behind the
-/// address of the first.
+/// A missing response blocks the creation, because a cluster may exist at that address. Without this rule:
+/// 1. A seat loses its disk.
+/// 2. The other nodes are restarting, and do not respond.
+/// 3. A script repeats `cluster init` on the blank seat.
+/// 4. The seat creates a second cluster, which serves the clients of the first.
 pub fn founding(seat: u32, join_count: usize, responses: &[Option<Waiting>]) -> Founding {
     if responses
         .iter()
@@ -107,7 +111,8 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
     }
     // A retired node has left the cluster for good.
     let is_retired = |id: &u32| catalog.is_retired(*id);
-    // A group with a single voter has no other replica from which a lost one could be rebuilt.
+    // A live group is one that is not deleted. `nodes` lists its voters. A group with a single voter has no other replica from which a
+    // lost one could be rebuilt.
     let is_repairable =
         |group: &&GroupRecord| is_live(group) && !group.is_pinned && group.nodes.len() > 1;
     for group in catalog.groups().filter(is_repairable) {
@@ -116,7 +121,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
             return Err(if id > node {
                 Unhealed::LaterVoter(id)
             } else if is_retired(&id) {
-                // `FormerVoter` advises the operator to retire the earlier disk, which has already happened.
+                // The message for `FormerVoter` would advise the operator to retire the earlier disk, but that disk is already retired.
                 Unhealed::MissingVoter(group.group_id)
             } else {
                 Unhealed::FormerVoter(id)
@@ -128,7 +133,7 @@ pub fn check_healed(catalog: &Catalog, node: u32) -> Result<(), Unhealed> {
             continue;
         }
         // A group replaces a seat's former id in two steps, because both ids have the same address: it removes the former id, and then
-        // adds the new one. In between, the group has fewer voters (`nodes`) than it should have (`voters`).
+        // adds the new one. In between, the list `nodes` is shorter than `voters`, the wanted number of voters.
         if group.nodes.len() < group.voters as usize && !group.nodes.contains(&node) {
             return Err(Unhealed::MissingVoter(group.group_id));
         }

@@ -42,7 +42,7 @@ pub struct Part {
     pub first: i64,
     /// The last revision.
     pub last: i64,
-    /// The compacted revision. An earlier change is hashed only if a read at this revision still sees it.
+    /// The revision at which the group is compacted. An earlier change is hashed only if it was still its key's current value then.
     pub compacted: i64,
 }
 
@@ -63,7 +63,7 @@ struct HistoryView {
     view: View,
     /// The changes that were only in memory when the view was taken.
     unstored: Vec<Arc<Change>>,
-    /// The first revision that comes from `unstored` instead of `view`.
+    /// The revision from which the changes are read from `unstored` instead of `view`.
     first_unstored: Revision,
     /// The id of the group's in-memory instance, which changes if a snapshot replaces the group.
     instance_id: u64,
@@ -220,6 +220,7 @@ impl KvMachine {
         })?;
         for change in visible.iter().flatten() {
             hasher.update(&change.revision.main.to_le_bytes());
+            // The row is the change's encoding in the store.
             hasher.update(change.row());
         }
         Ok(visible.is_some())

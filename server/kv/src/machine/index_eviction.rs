@@ -101,8 +101,8 @@ impl Inner {
         total_without_largest > self.budget.index_hard_limit() as u64
     }
 
-    /// Unloads the least recently used indexes until a new index with `new_index_changes` puts and deletions fits. With 0, the loaded
-    /// indexes only return to their limit. The caller must hold no lock.
+    /// Unloads the least recently used indexes until a new index with `new_index_changes` puts and deletions fits. A caller that loads
+    /// no index passes 0. The caller must hold no lock.
     pub(super) fn evict_indexes(&self, new_index_changes: u64) {
         self.unload_until(Slot::is_evictable, || {
             !self.exceeds_index_limit(new_index_changes)

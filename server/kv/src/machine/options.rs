@@ -66,6 +66,7 @@ impl KvMachine {
     }
 }
 
+// A `Writer` applies a log entry to one group.
 impl Writer<'_> {
     /// Applies a change of the port or of a client's alarm.
     pub(super) fn change_options(&mut self, change: OptionChange) -> Result<Response, Refusal> {
@@ -89,6 +90,7 @@ impl Writer<'_> {
         let is_default = *options == GroupOptions::default();
         let row = (!is_default).then(|| Setting::Options(options.clone()).encode());
         self.group.settings.put(Setting::OPTIONS_KEY.to_vec(), row);
+        // `unstored` tracks the group's changes that are not on disk yet.
         self.group.unstored.record_edit();
         self.group.unstored.mark_urgent();
     }

@@ -3,7 +3,10 @@
 //! A range read first finds its keys in the group's *index*, an in-memory map from keys to revisions that is loaded on demand. It
 //! then fetches the values that are not in memory from the on-disk store, which keeps each put or deletion as a *change*.
 //!
-//! A *slot* holds one group's in-memory state behind a lock, and copies of a few facts that can be read without that lock.
+//! `KvMachine::range_while` runs both phases. The other `range` methods are variants of it.
+//!
+//! A *slot* holds one group's in-memory state behind a lock. It also has copies of a few values, such as the group's size, that can be
+//! read without that lock.
 //!
 //! A method whose name ends in `_now` never blocks. The parameter `needed` is the Raft log index that the group must have applied.
 
@@ -37,7 +40,7 @@ const REPORT_STEP_BYTES: usize = 1 << 20;
 /// The values that a read fetches from the store are cached only if there are at most this many.
 const MAX_CACHED_VALUES: usize = 16;
 
-/// A range read in progress.
+/// The first phase of a range read: the search for its keys in the index.
 pub(super) struct Search {
     pub found_keys: FoundKeys,
     header: ResponseHeader,
@@ -94,8 +97,10 @@ impl KvMachine {
 
     /// Works like [`Self::range`], but checks the sender's permission, and that the group has applied the entry `needed`.
     ///
-    /// Without the second check a removed group would read as empty: 1. the leader confirms the read; 2. the node leaves the
-    /// group, and its rows are deleted; 3. the read finds no key.
+    /// Without the check of `needed`, a removed group would read as empty:
+    /// 1. The leader confirms the read.
+    /// 2. This node leaves the group, and deletes the group's data.
+    /// 3. The read finds no key.
     pub fn range_after(
         &self,
         id: GroupId,
@@ -111,6 +116,8 @@ impl KvMachine {
     /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. It is called in two phases:
     /// 1. While the keys are found in the index, it gets the minimum size of the response, in increments.
     /// 2. While the values are read, it is called for each key. It then gets only the bytes that the first phase has not reported.
+    ///
+    /// For example, if the first phase has reported 100 bytes, and three keys add 60 bytes each, the second phase reports 0, 20 and 60.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -142,6 +149,7 @@ impl KvMachine {
             header,
             instance_id,
         } = search;
+        // All keys are found, so the sizes of their values give a better minimum. This report ends the first phase.
         let unreported_bytes = found_keys
             .min_response_bytes(request)
             .saturating_sub(reported_bytes);
@@ -230,7 +238,7 @@ impl KvMachine {
     /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. Never waits:
     /// returns `None` while the group is being changed.
     ///
-    /// A client that waits for one of etcd's distributed locks depends on the key of the lock's holder. The node checks that key here.
+    /// The node uses this method to check the key of a lock's holder, while another client waits for that lock (etcd's `Lock` call).
     pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
@@ -299,8 +307,8 @@ impl KvMachine {
 
     /// Takes a [`Cut`], a point-in-time view for the continuous backup. The group's index is not loaded for this.
     ///
-    /// `streams` selects what the backup can write from the cut: only a *slice*, or also a full copy. The slice has the changes whose
-    /// revisions are above `after`.
+    /// From the cut, the backup can write a *slice*: an incremental upload with the changes whose revisions are above `after`.
+    /// `streams` says whether the backup also wants to write a full copy.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
@@ -321,6 +329,7 @@ impl KvMachine {
         }
         self.inner.capture_state(id, KeyIndex::Needed, |group| {
             let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
+            // The "sweep" is the removal of the obsolete changes.
             cut.digest = Some(group.swept_digest().changes.0);
             Ok(cut)
         })?
@@ -415,8 +424,7 @@ impl Inner {
     }
 }
 
-/// Checks that a group has applied the entry that a read needs. Without this check, a group that is being removed would read as
-/// empty.
+/// Checks that a group has applied the entry that a read needs. `KvMachine::range_after` gives the reason.
 pub(super) fn check_applied(group: &Group, needed: Index) -> Result<(), KvError> {
     let applied = group.state.applied;
     if applied < needed {

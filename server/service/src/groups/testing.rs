@@ -3,7 +3,8 @@
     clippy::unwrap_used,
     reason = "tests end at the first surprise"
 )]
-//! A backend for tests of the services. Each group has one member, and applies its proposals at once.
+//! A fake `Backend` for tests of the services. It stands in for the Raft engine, and has a real key-value machine.
+//! Each group has one member, and applies its proposals at once.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -38,7 +39,8 @@ pub struct GroupOfOne {
     pub local: Mutex<Result<(), BackendError>>,
     /// Whether a group is removed from the node right after a read barrier.
     pub leaves: Mutex<bool>,
-    /// The phase of all replicas. A read barrier changes `NoState` to `Replaying`, and `catch_up` changes `Replaying` to `Current`.
+    /// How far all replicas have come since their start. A read barrier changes `NoState` to `Replaying`, and `catch_up` changes
+    /// `Replaying` to `Current`.
     pub(crate) standing: Mutex<Standing>,
     /// A group whose proposals never complete.
     pub hanging: Mutex<Option<GroupId>>,
@@ -86,7 +88,7 @@ impl GroupOfOne {
 }
 
 impl GroupOfOne {
-    /// Changes the replicas' phase to `to`, if it is `from`.
+    /// Changes `standing` to `to`, if it is `from`.
     fn advance(&self, from: Standing, to: Standing) {
         let mut standing = self.standing.lock().unwrap();
         if *standing == from {
@@ -138,7 +140,7 @@ impl Backend for GroupOfOne {
             .lock()
             .unwrap()
             .iter_mut()
-            .flat_map(|l| l.drain(..))
+            .flat_map(|queued| queued.drain(..))
         {
             self.apply(group, command);
         }

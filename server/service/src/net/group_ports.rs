@@ -21,7 +21,7 @@ const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
 /// Opens and closes listeners as the groups' port settings change, until the future is dropped.
 pub(crate) async fn keep(node: NodeParts, extra_listeners: ExtraListeners) {
-    // The backend provides the wanted ports, and keeps their states for status requests.
+    // The backend is the node's access to its groups. It provides the wanted ports, and keeps their states for status requests.
     let backend = node.gate.backend();
     let mut port_changes = node.host.machine().ports();
     let mut record_changes = backend.records().changes();

@@ -1,11 +1,10 @@
 //! Detects stalled voters in the groups that this node leads. The node's periodic health evaluation (`Health::step`) calls it.
 //! A *visit* is one reading of the replication progress of those groups.
 //!
-//! | A voter is said to | if |
-//! |---|---|
-//! | *lag* | it lacks entries of its leader's log. |
-//! | *stand still* | it lacks committed entries, and has acknowledged nothing between two visits. See also `UNCOMMITTED_GRACE_TIME`. |
-//! | be *stalled* | it lacks committed entries, and has acknowledged nothing for `STALL_TIME`. |
+//! A voter that lacks entries of its leader's log *lags*, which is normal in a busy group. Two conditions are worse:
+//! - The voter *stands still* if it lacks committed entries, and has acknowledged nothing between two visits. The check for full disks
+//!   (`disk_space.rs`) does not count on such a voter for a quorum.
+//! - The voter is *stalled* if it has stood still for `STALL_TIME`, and lacks committed entries.
 //!
 //! The cluster moves a voter that stays stalled to another node, so these harmless cases do not count as stalled:
 //! - The voter's node has no connection. That fault is reported separately.
@@ -15,8 +14,8 @@
 //!
 //! These exemptions do not apply if the network path to the voter is *lossy*, which means that it drops large packets.
 //!
-//! The fault may also be the leader's own link. Even then, only a minority of the voters can count as stalled, because a quorum has
-//! each committed entry.
+//! A fault in the leader's own link can make healthy voters look stalled. That affects only a minority of the voters, because a quorum
+//! has each committed entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,10 +31,11 @@ const VISIT_PERIOD: Duration = Duration::from_secs(5);
 const FULL_DISK_VISIT_PERIOD: Duration = Duration::from_millis(400);
 /// How long a voter stands still before it is stalled.
 const STALL_TIME: Duration = Duration::from_secs(10);
-/// A voter also stands still if it has lacked an uncommitted entry for this long. Without this rule:
-/// 1. One follower hangs.
-/// 2. The other has a full disk and rejects the group's entries, because the quorum seems not to need it.
-/// 3. Nothing commits, so neither follower ever lacks a committed entry, and the hang is never detected.
+/// A voter that lacks only uncommitted entries also stands still, once it has acknowledged nothing for this long. Without this rule, a
+/// group of three could stop for good:
+/// 1. Follower A hangs.
+/// 2. Follower B has a full disk. It rejects the group's entries, because the leader and A seem to form a quorum without it.
+/// 3. Nothing commits, so A never lacks a committed entry, and its hang is never detected.
 const UNCOMMITTED_GRACE_TIME: Duration = Duration::from_secs(3);
 
 /// Selects which of the groups that this node leads are visited.
@@ -59,7 +59,7 @@ pub(super) struct Progress {
     visited_at: Duration,
     /// Whether a visit was requested, and its result has not arrived yet.
     is_visiting: bool,
-    /// The node's count of appended entries at the previous step.
+    /// The number of entries that this node had appended to its log at the previous `step`. A change shows that some group is active.
     logged_entries: u64,
     /// When `logged_entries` last changed.
     logged_at: Option<Duration>,
@@ -92,8 +92,10 @@ impl Progress {
                         lag.since = previous.since;
                         self.suspects.insert(node);
                     }
-                    // The voter has advanced, or lags no more. That alone is not catching up, because the voters of a busy group always
-                    // lag by the newest entries. The voter must have had a real backlog.
+                    // The voter has advanced, or has stopped lagging (`lag` is `None`). The voters of a busy group do that all the time,
+                    // so the node counts as catching up only if the voter had a real backlog:
+                    // - It still lacks entries that were already committed at the previous visit, or
+                    // - its match index was unchanged at the previous visit, whose time `self.visited_at` still holds.
                     lag => {
                         let lacks_older_commits =
                             lag.is_some_and(|lag| lag.matched < previous.commit);
@@ -170,6 +172,7 @@ impl Progress {
         verdicts: &Verdicts,
     ) -> BTreeSet<GroupId> {
         let is_lossy = verdicts.lossy_peers.contains(&node);
+        // `verdicts.disk` is this node's disk. A "sick" disk is full, slow or failed. `reached` has the peers with a working connection.
         let has_harmless_cause = verdicts.disk.is_sick()
             || !verdicts.reached.contains(&node)
             || peers.may_have_sick_disk(node)

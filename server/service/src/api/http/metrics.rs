@@ -51,7 +51,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Metrics {
     /// The metrics that are updated as events happen, instead of at each scrape.
     pub(crate) registry: Registry,
-    /// The handles of the node's engine, log and transport.
+    /// The handles of the node's parts. Its `host` is the Raft engine, and its `gate` finds groups and passes requests to them.
     pub(crate) node: NodeParts,
     pub(crate) calls: Arc<CallMetrics>,
     pub(crate) cluster: cluster::ClusterMetrics,
@@ -176,7 +176,7 @@ impl Metrics {
         }
     }
 
-    /// Serves the liveness or readiness check of the node itself. `evaluate_health` evaluates the node's current health.
+    /// Serves the liveness or readiness check of the node itself.
     fn node_check(&self, path: &str) -> Response {
         let failed = || NodeCondition::Failed.as_str_name().to_owned();
         let failure = match path {
@@ -311,7 +311,8 @@ impl Metrics {
             ConstGauge::new(multiraft_kv::clock::offset_seconds().abs()),
         );
         let usage = self.node.host.machine().usage();
-        // This node's memory status has a warning if memory is low, and lists the groups that must refuse new data (`stops`).
+        // `own` returns this node's memory status. That status has a `warning` if memory is low, and its `stops` are the groups that
+        // must refuse new data.
         let memory = self.node.gate.admission.growth.own();
         for (name, help, value) in [
             (

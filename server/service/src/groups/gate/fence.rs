@@ -1,11 +1,15 @@
 //! Keeps a call from reaching a group that was renamed, deleted or replaced.
 //!
-//! A node resolves a group's name from its own copy of the cluster's records, which may be stale. The group's own log therefore
-//! has a fence: an entry after which the group refuses its former name, or all clients. See [`multiraft_kv::fence`].
-//! The records belong to the *directory*, the cluster's metadata group. A node that is registered in it is *enrolled*.
+//! A client can select a group by name. The names are stored in the records of the *directory*, the cluster's metadata group. A node
+//! that is registered in the directory is *enrolled*, and resolves names from its own copy of the records.
 //!
-//! Each call gets its own copy of the [`Gate`], through which requests reach their groups. The copy's field `requested_name`
-//! stores the name that the client used, so that later reads and writes of the call can be checked against the fence.
+//! That copy may be stale, so a call can arrive at a group that has lost the name. The group's own log therefore has a *fence*: an
+//! entry after which the group refuses its former name, or all clients. See [`multiraft_kv::fence`].
+//!
+//! The [`Gate`] passes requests to their groups. It checks a call in these steps:
+//! 1. `enter` or `for_call` gives the call its own copy of the gate, whose field `requested_name` has the name that the client used.
+//! 2. A read compares that name with the replica's name and fence (`may_read_locally`, `linearizable_barrier`).
+//! 3. A write carries the name through the log (`add_requested_name`), and its outcome is checked (`check_name_after_apply`).
 
 use bytes::Bytes;
 use multiraft_engine::types::{GroupId, Index};
@@ -18,8 +22,8 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Gate<B> {
-    /// Returns this call's own copy of the gate, the selected group, and the client's credentials. Fails in the same cases as
-    /// [`Self::sender`].
+    /// Returns this call's own copy of the gate, the selected group, and the client's credentials. Fails if the local replica may
+    /// not serve the request, as [`Self::sender`] does.
     pub(crate) fn enter<T>(
         &self,
         request: &Request<T>,
@@ -31,7 +35,7 @@ impl<B: Backend> Gate<B> {
         Ok((gate, call.group, call.credentials.clone()))
     }
 
-    /// Returns a gate whose reads and writes fail once the group has lost the name by which this request selects it.
+    /// Returns only this call's own copy of the gate. The copy's reads and writes fail once the group has lost the requested name.
     pub(crate) fn for_call<T>(&self, request: &Request<T>) -> Result<Self, Status> {
         let requested_name = self.call(request)?.name.clone();
         Ok(Self {
@@ -52,7 +56,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Fails if the group's fence rejects all clients, or if the group does not have the requested name. The name is checked even if
-    /// the group has no fence. The locally applied state decides.
+    /// the group has no fence. The check reads the local replica, which may lag behind the leader.
     pub(crate) fn check_name_and_fence(&self, group: GroupId) -> Result<(), Status> {
         let admits = |fence, name: &str| fence::admits(fence, name, self.requested_name());
         let is_admitted = self.backend.machine().with_fence(group, admits);
@@ -71,6 +75,7 @@ impl<B: Backend> Gate<B> {
 
     /// Waits until the replica has applied the group's read index, and then checks this call against the fence. Returns that index.
     pub(super) async fn linearizable_barrier(&self, group: GroupId) -> Result<Index, Status> {
+        // This guard records the wait in the metrics if it is slow.
         let pending = PendingRead::begin(self, group);
         let read_index = self.backend.read_barrier(group).await?;
         drop(pending);
@@ -92,7 +97,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Fails if the group had lost the name that the client used by the time a command was applied.
+    /// Fails if a command was applied after its group had lost the requested name.
     ///
     /// - A group with a fence has refused such a command. The command had no effect, so the client is told to retry.
     /// - A group without a fence does not check names, and has applied the command. The client must not assume that the command has

@@ -1,8 +1,14 @@
 //! The watchers of one watch stream, and how far each has come in the group's history.
 //!
-//! A watcher with events to catch up on is *active*: the stream's task (its session) reads the history for it. Any other watcher
-//! *waits* at the group's dispatcher, which compares changed keys with the watched ranges. At a match, the dispatcher ends the wait, and
-//! the watcher becomes active again. The dispatcher's *position* is the last revision that it has processed.
+//! Two tasks serve a watcher:
+//! - The *session* is the stream's own task, and owns this collection. It reads events from the history, and sends them to the client.
+//! - The group's *dispatcher* compares changed keys with the watched ranges of all streams. Its *position* is the last revision that it
+//!   has processed.
+//!
+//! A watcher alternates between them:
+//! 1. While the watcher is *active*, the session reads the history for it, and calls `advance`.
+//! 2. Once the watcher has reached the dispatcher's position, `wait_at_dispatcher` registers a *wait* for it.
+//! 3. The dispatcher ends the wait at the first matching change, and `collect_woken` makes the watcher active again.
 //!
 //! An operation on one watcher never iterates over the others.
 
@@ -40,8 +46,8 @@ pub(super) struct Watcher {
     /// Whether the client has requested periodic progress notifications.
     pub wants_progress: bool,
     pub last_response: Instant,
-    /// Whether the watcher is still at the past revision that its client requested. Such a watcher is cancelled if that
-    /// revision is compacted.
+    /// Whether the client has requested a past start revision, and the watcher has not advanced from it yet. Such a watcher is
+    /// cancelled if that revision is compacted.
     pub needs_compaction_check: bool,
     /// The watcher's event counter and memory reservation. The session sets the field when it creates the watcher, and
     /// refuses a watcher for which no memory is left.
@@ -65,10 +71,11 @@ impl Watcher {
         }
     }
 
-    /// Returns whether the watcher has received all events up to `position`, and does not start after `position + 1`.
+    /// Returns whether the watcher has received all events up to `position`, and continues at `position + 1`. Only such a watcher may
+    /// get a progress notification.
     ///
-    /// Only such a watcher may get a progress notification. A client that watches from a future revision would otherwise resume
-    /// from the notification's revision, which is too early.
+    /// A watcher that starts at a later revision does not qualify. Its client would resume from the notification's revision, and so
+    /// receive events from before the requested start.
     pub fn is_at(&self, position: i64) -> bool {
         match self.state {
             State::Active => self.next - 1 == position,
@@ -141,6 +148,7 @@ impl Watchers {
     pub fn insert(&mut self, id: i64, mut watcher: Watcher) {
         let starts_in_past = watcher.needs_compaction_check;
         if starts_in_past {
+            // As in etcd, "unsynced" means behind the newest changes.
             let serial = self.dispatcher.add_unsynced_wait(
                 watcher.filter.range(),
                 id,
