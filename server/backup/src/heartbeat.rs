@@ -1,8 +1,12 @@
 //! Defines and reads backup heartbeats, which distinguish an idle group from a group whose uploads have stopped. They are unrelated to
 //! Raft's heartbeats.
 //!
-//! A heartbeat is an object in the bucket. It has a [`Claim`] for each group that its node backs up: where the backup ends, and
-//! until when that backup is known to be complete. Each node overwrites two such objects alternately. No restore needs them.
+//! The nodes upload their groups' changes to a bucket of an object store, once in each *backup interval*. A heartbeat is a further
+//! object in that bucket. It has a [`Claim`] for each group that its node backs up: where the backup ends, and until when that backup
+//! is known to be complete. Each node overwrites two such objects alternately. No restore needs them.
+//!
+//! Each object has two timestamps: one from its writer's clock, and `stored` from the bucket's clock. The writer's clock counts as wrong
+//! if it is off by more than `BUCKET_TOLERANCE`.
 //!
 //! `docs/internals/backup.md#heartbeats` has the schedule, the data losses that heartbeats reveal, and the limits of their times.
 
@@ -20,7 +24,7 @@ use crate::time::Time;
 
 /// The number of backup intervals between two heartbeats of a node that has uploaded nothing new.
 pub const IDLE_INTERVALS: u32 = 10;
-/// The extra time before a backup counts as late. It is added to a limit that is measured in backup intervals.
+/// A backup counts as late after a number of backup intervals, plus this fixed time.
 pub const GRACE: Duration = Duration::from_secs(10);
 
 /// The body of a heartbeat. For compatibility, fields may only be added.
@@ -41,10 +45,12 @@ pub struct Heartbeat {
 
 /// A leader's statement of where a group's backup ends in the bucket. A claim stays true when its node no longer leads.
 ///
-/// `timeline` identifies a branch of the group's history. Each quorum recovery or rollback begins a new one.
+/// The end consists of `timeline`, the etcd `revision` and the Raft log `index`. A timeline is a branch of the group's history. A new
+/// one begins when the group is recovered from a lost quorum, or when its disks are rolled back.
 ///
-/// The directory (the cluster's metadata group) uses the fields differently: `timeline` is the generation of its records, which rises
-/// with each recovery of the directory, and `index` is their revision.
+/// The claim for the cluster's metadata group uses two fields differently:
+/// - `timeline` is the generation of the metadata, which rises with each recovery of that group.
+/// - `index` is the revision of the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Claim {
     #[prost(uint32, tag = "1")]
@@ -58,14 +64,14 @@ pub struct Claim {
     /// The backup is known to have all changes of the group up to this time. The value 0 means that no such time is known.
     #[prost(uint64, tag = "5")]
     pub complete_millis: u64,
-    /// The time of the group's last object.
+    /// The time at which the group's last backup object was written.
     #[prost(uint64, tag = "6")]
     pub written_millis: u64,
 }
 
 impl Claim {
     /// Clears a `complete_millis` that is later than `now`. Such a time comes from a clock that was ahead, and would outrank the
-    /// correct times of later claims.
+    /// correct times of later claims. `ORDER_TOLERANCE` allows for the small difference between two correct clocks.
     pub fn retract_after(&mut self, now: Time) {
         if Time(self.complete_millis).minus(ORDER_TOLERANCE) > now {
             self.complete_millis = 0;
@@ -92,9 +98,9 @@ pub struct Heartbeats {
 impl Heartbeats {
     /// Adds a claim, unless a more advanced one is known for its group.
     pub fn note(&mut self, claim: Claim) {
-        let known = self.claims.entry(claim.group).or_insert(claim);
+        let best = self.claims.entry(claim.group).or_insert(claim);
         // The derived order of `Claim` compares the end first, and then `complete_millis`.
-        *known = claim.max(*known);
+        *best = claim.max(*best);
     }
 
     /// Returns the time of the cluster's newest heartbeat, by its writer's clock.
@@ -102,7 +108,7 @@ impl Heartbeats {
         self.newest.as_ref().map(|newest| Time(newest.millis))
     }
 
-    /// Fails if this machine's time `now` is more than `BUCKET_TOLERANCE` before the bucket's timestamp of the last heartbeat.
+    /// Fails if this machine's clock is behind: the last heartbeat was stored more than `BUCKET_TOLERANCE` after `now`.
     pub fn check_clock(&self, now: Time) -> Result<(), Error> {
         if now < self.stored.minus(BUCKET_TOLERANCE) {
             return Err(Error::ClockBehind {
@@ -137,11 +143,14 @@ impl Heartbeats {
         })
     }
 
-    /// Returns the time up to which `objects` has all changes of a group. Returns `None` if the objects end before the group's
-    /// claim, which means that some are missing.
+    /// Returns the time up to which a group's backup has all changes. `objects` lists the backup's objects in order. Returns `None`
+    /// if they end before the group's claim, which means that some are missing.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
         // `objects` may end with an object of an earlier group that this group has replaced. Such an object does not count.
-        let last_object = objects.last().filter(|it| it.name.timeline.group == group);
+        let last_object = objects
+            .last()
+            .filter(|object| object.name.timeline.group == group);
+        // `capped_time` is the writer's timestamp, or the bucket's if the writer's clock was too far ahead.
         let last_upload = last_object.map_or(Time::default(), Listed::capped_time);
         let last_name = last_object.map(|object| object.name);
         let Some(claim) = self.claims.get(&group) else {
@@ -153,7 +162,7 @@ impl Heartbeats {
 }
 
 impl Archive {
-    /// Reads the heartbeats of all nodes. A listing of the bucket that is made after this call includes all objects that they claim.
+    /// Reads the heartbeats of all nodes. A claim follows its uploads, so a later listing of the bucket includes all claimed objects.
     pub fn heartbeats(&self) -> Result<Heartbeats, Error> {
         let mut all = Heartbeats::default();
         for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {

@@ -1,20 +1,20 @@
 //! The benchmarks of `multiraft bench`.
 //!
-//! `kv` and `tenants` put load on any etcd endpoint. `groups/` measures the Raft engine with three nodes in this process. The
-//! remaining benchmarks measure only "the log", the write-ahead log that all Raft groups of a node share. They compare the log with
-//! plain files on the same disk.
+//! - `kv` and `tenants` put load on any etcd endpoint.
+//! - `groups` measures the Raft engine with three nodes in this process.
+//! - The remaining benchmarks measure only "the log", the write-ahead log that all Raft groups of a node share. They compare the log
+//!   with plain files on the same disk.
 //!
 //! **This crate is internal to the `multiraft` program.** Its existing public items keep working, but no new ones are added.
 //!
-//! ```text
-//! append            threads ─▶ store.rs ─▶ log_store.rs (the log) or raw.rs (a plain file, the upper bound)
-//! fsync             append for several numbers of groups, compared with a file for each group (fsync.rs)
-//! --shards          append through shards.rs, which is asynchronous, as in a node
-//! recover, read,    a child process loads the data ─▶ stored.rs measures
-//! compact
-//! --sweep           append for many combinations ─▶ a table and charts (sweep.rs, plot.rs), or an HTML page (page.rs)
-//! ```
-//! A shard is a node's thread that runs many groups. A sweep repeats a workload for many combinations of its parameters.
+//! The benchmarks of the log are:
+//!
+//! - `append`: threads append to the log (`log_store.rs`), and then to a plain file (`raw.rs`), which gives the upper bound.
+//! - `append --shards`: the threads append asynchronously, like a node's *shards*, the threads that run its groups (`shards.rs`).
+//! - `append --sweep`: a *sweep* repeats a workload for many combinations of its parameters (`sweep.rs`). Each combination is a *cell*.
+//!   The result is a table with charts (`plot.rs`), or an HTML page (`page.rs`).
+//! - `fsync`: `append` runs for several numbers of groups, and is compared with one file for each group (`fsync.rs`).
+//! - `recover`, `read` and `compact`: a child process fills a log, and `stored.rs` measures the operation on it.
 //!
 //! The workloads, flags and output fields match the benchmarks of other log stores, so that one script can run them all.
 //!
@@ -153,15 +153,15 @@ async fn run_groups(
             let signal = tokio::time::timeout(limit, signals.next()).await;
             signal.map_or(BenchError::Limit, |()| BenchError::Stopped)
         };
-        let done = groups::run(workload, &args, issuer, interruption).await;
-        if let Err(error) = &done
+        let result = groups::run(workload, &args, issuer, interruption).await;
+        if let Err(error) = &result
             && format != OutputFormat::Text
         {
             let report = json!({ "workload": workload.name(), "error": error.to_string() });
             print(format, &report, "")?;
         }
-        let (fields, line) = done?;
-        return print(format, &fields, &line);
+        let (report, summary) = result?;
+        return print(format, &report, &summary);
     }
     let html = args.html.clone();
     let work = signals.run_blocking(move |stop| {
@@ -175,14 +175,14 @@ async fn run_groups(
         // `Cells` collects the report of each run. The finished runs are printed even if a later one fails.
         let runs = Vec::new();
         let mut cells = groups::Cells { workload, runs };
-        let done = groups::sweep(&mut cells, &args, stop, &on_report);
-        (cells, done)
+        let result = groups::sweep(&mut cells, &args, stop, &on_report);
+        (cells, result)
     });
-    let (cells, done) = work.await;
+    let (cells, result) = work.await;
     if format == OutputFormat::Text && !cells.runs.is_empty() {
         print_line(&cells.table())?;
     }
-    done?;
+    result?;
     match html {
         Some(path) => write_page(&path, &cells.page()?),
         None => Ok(()),
@@ -203,7 +203,7 @@ fn check_new(path: &Path) -> Result<(), Error> {
 fn check_flags(workload: &LogWorkload) -> Result<(), Error> {
     let refused = |message: &str| Err(Error::usage(message));
     let load = match workload {
-        // A sweep has one run ("cell") for each valid combination of groups and writers.
+        // A sweep has one cell for each valid combination of groups and writers.
         LogWorkload::Append(args) if args.sweep => {
             if sweep::cells(args).is_empty() {
                 return refused("no number of groups is as large as a number of writers");
@@ -276,6 +276,7 @@ fn run_log_benchmark(args: &BenchLogArgs, stop: &Stop) -> Result<(), Error> {
     }
 }
 
+/// Prints `summary` for the text format, and `report` for the JSON formats.
 fn print(format: OutputFormat, report: &impl Serialize, summary: &str) -> Result<(), Error> {
     let json = match format {
         OutputFormat::Text => return print_line(summary),
@@ -376,9 +377,11 @@ fn append_to_log(
         append::run(&store, plan, stop, bar, work.path())?
     };
     // `wrong` counts the groups for which the log does not have the expected first and last index.
-    let wrong = measurement.bounds.iter();
-    let wrong = wrong.filter(|(group, first, last)| !store.has_bounds(*group, *first, *last));
-    let wrong = wrong.count() as u64;
+    let wrong = measurement
+        .bounds
+        .iter()
+        .filter(|(group, first, last)| !store.has_bounds(*group, *first, *last))
+        .count() as u64;
     if wrong > 0 {
         return Err(BenchError::Wrong {
             what: "groups",

@@ -12,8 +12,8 @@ use multiraft_server_client::address::parse_host;
 pub const FIRST_GROUP_ID: u32 = 1_000_000_000;
 /// Group ids from this one upwards are reserved for the directory's own group.
 pub(crate) const FIRST_DIRECTORY_ID: u32 = 4_294_900_000;
-/// How long the data of a deleted group is kept. The same time applies to data exported from a replica that a quorum recovery has
-/// excluded.
+/// How long the data of a deleted group is kept. The same time applies to the exported data of a replica that was left out when its
+/// group was recovered from a lost quorum.
 pub(crate) const RETENTION_MILLIS: u64 = 24 * 3600 * 1000;
 
 /// Returns the id of the directory's group. Each recovery of the directory from a lost quorum starts a new *generation*. A generation
@@ -24,7 +24,7 @@ pub fn directory_group(generation: u32) -> u32 {
     u32::MAX - 2 * generation
 }
 
-/// Whether an id is that of the directory, or of an earlier generation of it.
+/// Whether a group id belongs to the directory, in any of its generations.
 pub fn is_directory(group: u32) -> bool {
     group >= FIRST_DIRECTORY_ID
 }
@@ -52,7 +52,8 @@ pub fn members(group: &GroupRecord) -> impl Iterator<Item = u32> {
     current.chain(move_target)
 }
 
-/// Whether a replica belongs to the group of a record with the same id. A `Sighting` is the replica's own report of its group.
+/// Whether `record` and `replica`, which have the same group id, describe the same group. A `Sighting` is a replica's own report of
+/// its group.
 ///
 /// Ids that the directory allocates are unique. Two manually bootstrapped groups can have the same id, so for those the replica and
 /// the record must have a member in common.
@@ -74,7 +75,7 @@ pub fn list<'a>(ids: impl IntoIterator<Item = &'a u32>) -> String {
     ids.join(", ")
 }
 
-/// Returns the port of a live group, if it has one.
+/// Returns the dedicated client port of a live group, if it has one.
 pub(crate) fn port(group: &GroupRecord) -> Option<u16> {
     let port = group.policy.filter(|_| is_live(group))?.port;
     u16::try_from(port).ok().filter(|port| *port != 0)

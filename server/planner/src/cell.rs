@@ -1,21 +1,20 @@
 //! Divides the nodes into cells, and detects mass failures. A cell is a set of up to 30 nodes among which a group's replicas move.
 //!
-//! In a mass failure, many nodes of one cell stop reporting at once. The cell's `Guard` then acts as a circuit breaker: it stops
-//! all moves in that cell, except those of the cluster's metadata group and of groups that a restore from a backup waits for.
+//! In a mass failure, many nodes of one cell stop reporting at once. The cell's `Guard` then acts as a circuit breaker: it keeps
+//! the planner from moving replicas in that cell.
 //!
-//! A node does not count towards a mass failure if it is empty, in maintenance or retired. It also does not count if an operator
-//! has confirmed its failure, or if a newer node has taken its address.
-//!
-//! A `Host` is the planner's record of a node. A node's `wish` is the state that the operator has requested for it. A node is
-//! *departing* if the planner moves its replicas elsewhere, because it is leaving, retired, or dead and not in maintenance. Any other
-//! node is *staying*. A *round* is one run of the planner.
+//! - A `Host` is the planner's record of a node. The node's `wish` is the state that the operator has requested for it.
+//! - A node is *staying* if it is expected to keep its replicas: it is in maintenance, or it is active and not dead.
+//! - Any other node is *departing*, and the planner moves its replicas elsewhere.
+//! - A *round* is one run of the planner.
 
 use std::collections::BTreeMap;
 
 use crate::host::Host;
 use crate::{CELL_NODES, Health, Planner, Wish};
 
-/// A cell's node limit is divided among at least this many zones (failure domains). Each zone's part is its *quota*.
+/// A cell's node limit is divided among at least this many zones (failure domains). Each zone's part is its *quota*. For example,
+/// the quota is 10 of 30 nodes in a cluster with two or three zones, and 6 with five zones.
 const EXPECTED_ZONES: usize = 3;
 
 impl Planner {
@@ -49,9 +48,9 @@ impl Planner {
                 .filter(|host| host.is_staying() && host.node.zone == zone)
                 .count();
             let is_below_quota = staying_in_zone < zone_quota;
-            // The reasons to choose this cell, the strongest first.
+            // The reasons to choose this cell, the strongest first. The cell's rank is the position of the first reason that holds.
             let preferences = [
-                // Rule 2. A departing node that still has replicas needs a successor most, preferably one in its own zone.
+                // Rule 2 (four reasons). A departing node that still has replicas needs a successor most, preferably in its own zone.
                 departing().any(|host| host.current_replicas > 0 && host.node.zone == zone),
                 departing().any(|host| host.current_replicas > 0),
                 departing().any(|host| host.node.zone == zone),
@@ -79,7 +78,7 @@ impl Planner {
         guarded.map(|(id, _)| *id).collect()
     }
 
-    /// Returns the id and the planner's record (`Host`) of each node in a cell.
+    /// Returns the id and the record of each node in a cell.
     pub(crate) fn hosts_of<'a>(
         &'a self,
         cell: &'a Cell,
@@ -117,8 +116,8 @@ impl Planner {
             .hosts_of(&cell)
             .map(|(_, host)| host.node.capacity_bytes)
             .filter(|bytes| *bytes > 0);
-        // A node whose capacity is unknown (zero) gets the mean of the known capacities as its weight. If no capacity is known, each
-        // node gets the weight 1.
+        // A node's weight is its disk capacity. A node whose capacity is unknown (zero) gets the mean of the known capacities instead.
+        // If no capacity is known, each node gets the weight 1.
         let known_count = capacities.clone().count().max(1);
         let mean_capacity =
             capacities.map(|bytes| bytes as f64).sum::<f64>().max(1.0) / known_count as f64;
@@ -152,9 +151,13 @@ impl Planner {
     }
 
     /// Recomputes a cell's guard. A mass failure needs at least two nodes, and more than a quarter of the cell.
+    ///
+    /// These nodes do not count as failed:
+    /// - a node that has no replicas, is in maintenance, or is retired;
+    /// - a node that is confirmed down: an operator has confirmed its failure, or a newer node has taken its address.
     pub(crate) fn refresh_guard(&mut self, id: u32) {
         let cell = &self.cells[&id];
-        // `Health` is ordered by severity: a node is first `Late`, then `Silent`, and finally `Dead`.
+        // `Health` is ordered by severity: a node that stops reporting is first `Late`, later `Silent`, and finally `Dead`.
         let is_mass_failure = |min_severity| {
             let failed_nodes = self.hosts_of(cell).filter(|(_, host)| {
                 let is_expected_down = host.node.is_confirmed_down
@@ -194,7 +197,7 @@ pub(crate) struct Cell {
     pub guard: Guard,
     /// Whether a node's load has changed since the last round.
     pub has_load_changed: bool,
-    /// Whether the next round must examine all groups of the cell, because a node's description or the guard has changed.
+    /// Whether the next round must examine all groups of the cell, because the data of a node or the guard has changed.
     pub is_stale: bool,
 }
 

@@ -1,12 +1,14 @@
 //! Chooses the target node of a move, which gives a group a new replica. The modules `needs`, `disk` and `place` use it.
 //!
-//! The nodes are divided into *cells*, and a group keeps its replicas within one cell. Each node of that cell that could take the
-//! replica is rated in an [`Offer`]. The best offer wins if its node has a free *slot*, which is capacity for one more concurrent
-//! move. The group's leader, which sends the snapshot, needs a free slot too. An *essential* group, such as the cluster's metadata
-//! group, may use any cell and needs no slot.
+//! 1. The candidates are the nodes of the group's *cell*. A cell is a subset of the cluster within which a group keeps its replicas.
+//! 2. Each candidate that could take the replica is rated in an [`Offer`]: by its disk space, its zone (failure domain) and its load.
+//! 3. The best offer wins if its node has a free *slot*, which is capacity for one more concurrent move. The group's leader, which
+//!    sends the snapshot, needs a free slot too.
 //!
-//! A `Host` is the planner's record of a node. A disk's *fill* is its used fraction. `FreeSpace` rates a disk, from worst to best, as
-//! `None`, `LastResort` (only for urgent moves), `Tight` (not for balancing) or `Ample`.
+//! An *essential* group, such as the cluster's metadata group, may use any cell and needs no slot.
+//!
+//! A `Host` is the planner's record of a node. `FreeSpace` rates a disk, from worst to best, as `None`, `LastResort` (only for urgent
+//! moves), `Tight` (not for balancing) or `Ample`.
 
 use std::cmp::Ordering;
 
@@ -42,6 +44,7 @@ impl Planner {
         nodes: &[u32],
     ) -> impl Iterator<Item = Offer> {
         let other_voters_zones = self.zones_without(group, from);
+        // The used fraction of the emptiest candidate disk. The rating of a fairly full disk depends on how it compares with that one.
         let lowest_fill = std::cell::LazyCell::new(move || self.lowest_fill(group, nodes));
         nodes.iter().filter_map(move |node| {
             let host = &self.hosts[node];
@@ -56,7 +59,8 @@ impl Planner {
                         .iter()
                         .filter(|zone| **zone == host.zone)
                         .count(),
-                    // Half of the new replica is counted, which gives the mean of the load before and after the move.
+                    // Half of the new replica is counted, which gives the mean of the load before and after the move. The node's
+                    // `weight` is its disk capacity.
                     relative_load: (jittered_replicas as f64 + 0.5) / host.weight,
                     tie_breaker,
                 }
@@ -98,15 +102,15 @@ impl Planner {
         if group.is_essential {
             return Choice::Node(best.node);
         }
-        // A voter that is being healed is dead or has failed, so it cannot be the leader that sends the snapshot.
+        // The voter that a `Heal` move replaces is dead or has failed, so it cannot be the leader that sends the snapshot.
         let lost_voter = search.from.filter(|_| search.reason == Reason::Heal);
         let is_leader_busy = self.sending_slots(id, group, lost_voter) == 0;
         if is_leader_busy {
             return Choice::Busy(None);
         }
-        // If the best node is busy, another node may take its place. That node must have the same `rank`: the group waits rather than
-        // accept, for example, a more crowded zone. Unless the move is urgent, the node's load may also exceed the best node's only by
-        // the balancing tolerance, `BALANCE_END`.
+        // If the best node is busy, a free node that is nearly as good may take its place:
+        // - Its `rank` must be the same. The group waits rather than accept, for example, a more crowded zone.
+        // - Its load may exceed the best node's by at most the fraction `BALANCE_END`. An urgent move accepts any load.
         let available = offers.into_iter().filter(|offer| {
             offer.rank() == best.rank()
                 && (is_urgent || offer.relative_load <= best.relative_load * (1.0 + BALANCE_END))
@@ -122,8 +126,9 @@ impl Planner {
 
     /// Returns how many more snapshots the group's leader may send.
     ///
-    /// The planner does not know the actual leader. It assumes the voter that should lead, or the next voter if that one is
-    /// `lost_voter`. If the assumed leader is down, another voter sends the snapshot, so all slots count as free.
+    /// The planner does not know the actual leader. It assumes the preferred leader, which follows from the group's id. If that voter
+    /// is `lost_voter`, it assumes the next one. If the assumed leader is down, another voter sends the snapshot, so all slots count
+    /// as free.
     pub(crate) fn sending_slots(&self, id: u32, group: &Group, lost_voter: Option<u32>) -> usize {
         let leader = leader(id, group, lost_voter).map(|leader| &self.hosts[&leader]);
         SENDING_MOVES.saturating_sub(
@@ -249,11 +254,11 @@ pub(crate) fn tie_breaker(group: u32, node: u32) -> u64 {
 
 /// Returns a pseudo-random number to add to `load`, a node's number of replicas. It is at most 2 % of `load`, and at most 7.
 ///
-/// The jitter spreads the leaders. Without it:
+/// The jitter spreads the leaders over nodes of unequal capacity. Without it:
 ///
-/// 1. Nodes of unequal capacity rarely tie, so the tie breaker has little effect on them.
-/// 2. Consecutive groups get those nodes in a fixed cycle, so a group's voters correlate with its id.
-/// 3. The id also determines which voter should lead the group, so the leaders are spread unevenly.
+/// 1. The relative loads of such nodes are rarely equal, so the tie breaker has little effect.
+/// 2. Groups with consecutive ids get the nodes in a repeating pattern, so a group's voters depend on its id.
+/// 3. The preferred leader is the voter at position `id % voters`. The two patterns coincide, and some nodes lead too many groups.
 pub(crate) fn jitter(load: usize, tie_breaker: u64) -> usize {
     usize::from(tie_breaker.to_le_bytes()[0]) % (load / 50 + 1).min(8)
 }

@@ -1,7 +1,8 @@
 //! Creates a Raft group by bootstrapping it (starting it with its initial members) on each of its nodes.
 //!
 //! A repeated command may find that the group exists already. The command then starts only the missing replicas. It is refused if
-//! the group has committed entries and a majority of its voters would start empty, because that majority would overwrite them.
+//! the group has committed entries and a majority of its voters would start empty. Such a majority could elect its own leader, and
+//! overwrite those entries.
 //!
 //! A `Target` is a connection to one of the group's nodes, with that node's status. In the API, a `Member` is a voter with data, a
 //! `Witness` is a voter without data, and an `Observer` is a learner.
@@ -43,11 +44,12 @@ pub async fn create(
     let existing = match group_ref {
         GroupRef::Id(_) => None,
         GroupRef::Name(name) => {
-            let known: Vec<_> = targets.iter().map(|target| &target.status).collect();
-            find_named(name, &known, options).await?
+            let statuses: Vec<_> = targets.iter().map(|target| &target.status).collect();
+            find_named(name, &statuses, options).await?
         }
     };
-    // The endpoints are checked now, because `choose_members` may drop some of them from `targets`. The chosen nodes are checked below.
+    // Committed entries are looked for twice, because `choose_members` changes `targets`. This first check covers the nodes that it may
+    // drop, and the second check covers the nodes that it adds.
     let had_committed_entries = match group_ref {
         GroupRef::Id(group) => any_target_has_committed_entries(&targets, group.0),
         GroupRef::Name(_) => has_committed_entries(existing.as_ref()),
@@ -197,7 +199,7 @@ async fn start_named_group(
             return Err(roll_back(&targets[..started_count], group, refusal, options).await);
         }
     }
-    // The empty string means that the group has no name yet.
+    // `name_group` takes the old name, which is empty here, and then the new one.
     let Err(refusal) = name_group(&targets[0].client, group.group_id, "", name).await else {
         return Ok(());
     };
@@ -228,9 +230,9 @@ async fn choose_members(
         what: "create",
         message,
     };
-    let mut known: BTreeSet<u32> = targets.iter().map(|t| t.status.node_id).collect();
+    let mut connected_ids: BTreeSet<u32> = targets.iter().map(|t| t.status.node_id).collect();
     let is_wanted = |node: u32| nodes.is_empty() || nodes.contains(&node);
-    // The cluster's directory, if there is one, lists all nodes and forwards calls to them.
+    // The cluster's directory lists all nodes, and forwards calls to them. Without a directory, the endpoints' own peers are used.
     let directory = Directory::if_any("create", options).await;
     let peers = targets
         .iter()
@@ -242,12 +244,13 @@ async fn choose_members(
         // An automatic choice (with an empty `nodes`) skips the nodes that the directory knows to be down.
         let is_skipped = nodes.is_empty() && directory.is_some() && !peer.connected;
         let is_chosen = is_wanted(peer.node_id) && !is_skipped;
-        if is_chosen && !peer.api_address.is_empty() && known.insert(peer.node_id) {
-            targets.push(Target::of(reach(directory.as_ref(), &peer, options).await?).await?);
+        if is_chosen && !peer.api_address.is_empty() && connected_ids.insert(peer.node_id) {
+            let client = reach(directory.as_ref(), &peer, options).await?;
+            targets.push(Target::of(client).await?);
         }
     }
     targets.retain(|target| is_wanted(target.status.node_id));
-    if let Some(missing) = nodes.iter().find(|node| !known.contains(node)) {
+    if let Some(missing) = nodes.iter().find(|node| !connected_ids.contains(node)) {
         return Err(refused(format!(
             "where node {missing} is reached is not known here: name its API address with --endpoint too"
         )));

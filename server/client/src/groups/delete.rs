@@ -31,8 +31,9 @@ pub async fn delete(
     let (client, group_id) = Client::connect_to_replica(options, group).await?;
     let last_member = find_last_member(client, group_id, options).await?;
     let name = replica(&last_member.status, group_id).map_or("", |group| &group.name);
-    // The name is removed first, which ends the clients' streams for good. Otherwise: 1. a member is removed, and cannot tell the
-    // deletion from a move of its replica; 2. it keeps its streams open; 3. they resume in the next group that gets this name.
+    // The name is removed first, which ends the clients' streams for good. Otherwise a removed member could not tell the deletion from
+    // a move of its replica. It would keep its streams open, and they would resume in the next group that gets this name.
+    //
     // A failure is ignored, because a node with a full disk refuses this step, and the deletion must still work.
     if !name.is_empty() {
         // `name_group` takes the old name and then the new one.
@@ -186,7 +187,7 @@ async fn delete_new_group(started: &[Target], group: &GroupConfig) -> Result<(),
     let voters = voters.filter(|member| member.role() != MemberRole::Observer);
     let (started_voters, unstarted_voters): (Vec<_>, Vec<_>) =
         voters.partition(|member| started.contains(&member.node_id));
-    // The voters that have started are not a quorum, so they could not commit the removal of a member.
+    // If the voters that have started are not a quorum, they cannot commit the removal of a member.
     if started_voters.len() <= unstarted_voters.len() {
         recover_as_only_member(&last_member.client, group_id).await?;
     }

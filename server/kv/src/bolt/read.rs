@@ -64,12 +64,14 @@ impl<F: Read + Seek> Database<F> {
     pub fn open(mut file: F, bytes: u64) -> io::Result<Self> {
         let mut newest: Option<Meta> = None;
         let mut offset = 0;
+        // The first meta page is at offset 0, and the second is one page into the file. The page size is not known yet, so each valid
+        // size is tried as an offset: 0, 1 KiB, 2 KiB, 4 KiB and so on.
         while offset <= *PAGE_BYTES.end() && offset < bytes {
             let mut page = Vec::new();
             file.seek(SeekFrom::Start(offset))?;
             let length = (HEADER_BYTES + META_BYTES) as u64;
             file.by_ref().take(length).read_to_end(&mut page)?;
-            // The second meta page is one page into the file. The page size is unknown, so each valid size is tried.
+            // A meta page counts only if its offset agrees with the page size that it states.
             let meta = Meta::decode(&page).filter(|meta| [0, meta.page_bytes].contains(&offset));
             let is_newer = |meta: &Meta| {
                 let newest = newest.as_ref();

@@ -1,17 +1,17 @@
 //! Writes checkpoints, which make a group's applied entries durable in the on-disk store.
 //!
-//! A group applies its entries in memory only, and the resulting changes are *unstored*. A checkpoint frees their memory, and
-//! shortens the replay of the Raft log after a restart. It has three steps:
+//! A group applies its entries in memory only. The resulting changes are *unstored* until a checkpoint writes them. A checkpoint thus
+//! frees their memory, and shortens the replay of the Raft log after a restart. It has three steps:
 //!
-//! 1. Under the group's lock, everything unstored is collected into a [`Delta`], which thus never has a partly applied entry.
+//! 1. Under the group's lock, everything unstored is collected into a [`Delta`]. The lock ensures that no entry is partly applied.
 //! 2. Without that lock, the delta is written as one atomic batch. The group keeps applying entries meanwhile.
 //! 3. Under the lock again, the delta is marked as stored. After a failure it stays unstored, and the next checkpoint writes it.
 //!
 //! The background scheduler starts most checkpoints. The Raft engine requests others. The thread that applies entries writes
 //! checkpoints itself when too much is unstored. `docs/internals/store.md#checkpoints` lists all causes.
 //!
-//! A group's [`Slot`] holds its in-memory state and its locks. A [`LeaseCheckpoint`] is a different kind of checkpoint: a log entry
-//! with the ages of a group's leases.
+//! A group's [`Slot`] holds its locks. `memory` is "the group's lock", and guards its in-memory state. `checkpoint_lock` is held for all
+//! three steps, so that a group has one checkpoint at a time.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +38,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of small groups for which a stopping node writes a checkpoint. On a node with few groups, this covers all of
 /// them, so the next start has nothing to replay.
 const MAX_SMALL_GROUPS_AT_STOP: usize = 32;
-/// The size up to which a group counts as small at a stop. It is also the upper bound of [`KvMachine::small_group_bytes`].
+/// The size up to which a stopping node counts a group as small. It is also the upper bound of [`KvMachine::small_group_bytes`].
 const SMALL_GROUP_BYTES: u64 = 1 << 20;
 
 /// Everything that has changed in a group since its last checkpoint.
@@ -47,21 +47,23 @@ struct Delta {
     summary: Summary,
     /// The number of the group's edits that this delta covers. An edit is any change of state other than a higher applied index.
     edit_count: u64,
-    /// The changes of keys, in the order of their revisions.
+    /// The puts and deletions of keys, in the order of their revisions.
     changes: Vec<Arc<Change>>,
     /// The changed rows that are not keys, such as leases and users. A value of `None` deletes its row.
     settings: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     /// The changes that a compaction has made obsolete. Their rows are deleted.
     obsolete_changes: Vec<ObsoleteChange>,
-    /// The last logged ages of the leases, if they are not stored yet.
+    /// The ages of the leases, as last recorded in the Raft log, if they are not stored yet. A `LeaseCheckpoint` is that log entry,
+    /// and is unrelated to the checkpoints of this module.
     lease_checkpoint: Option<LeaseCheckpoint>,
 }
 
 impl Delta {
     /// Collects a group's unstored state. Returns `None` if there is nothing to write.
     ///
-    /// The changes of keys stay unstored in the group until `mark_stored`. The settings and the lease checkpoint count as stored at
-    /// once, so a failed write must be followed by `mark_unstored`.
+    /// The caller must report the result of the write, with `mark_stored` or `mark_unstored`. The changes of keys are only copied
+    /// here, and stay unstored until `mark_stored`. The settings and the lease checkpoint count as stored from this call on, and
+    /// `mark_unstored` reverts that.
     fn collect(group: &mut Group) -> Option<Self> {
         let applied = group.state.applied;
         let has_unstored_state = applied > Index::ZERO && group.unstored.lags_behind(applied);
@@ -118,10 +120,12 @@ impl Delta {
 
     /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes for watchers.
     fn mark_stored(&self, group: &mut Group, recent_bytes: usize) {
-        // The delta has the first part of the group's list. The rest became obsolete during the write, and waits for the next checkpoint.
+        // The delta covers the start of `group.obsolete_changes`. The later elements were added during the write, and remain for the
+        // next checkpoint.
         group.obsolete_changes = group
             .obsolete_changes
             .split_off(self.obsolete_changes.len());
+        // `recent` is the list of the group's newest changes, both stored and unstored.
         group.recent.on_stored(self.changes.len());
         group.recent.trim(recent_bytes);
         group
@@ -204,7 +208,7 @@ impl KvMachine {
     /// Returns the size up to which the Raft engine treats a group's snapshot as small.
     ///
     /// The checkpoint or snapshot of a small group spends most of its time on disk syncs, so the engine handles dozens of small groups
-    /// at once. It holds all of them in memory, which is why the size is lower on a node with little memory.
+    /// at once. The engine holds all of them in memory, so the size is at most 1/256 of the memory budget for key indexes.
     pub(crate) fn small_group_bytes(&self) -> u64 {
         SMALL_GROUP_BYTES.min(self.inner.budget.indexes as u64 / 256)
     }
@@ -236,7 +240,7 @@ impl Inner {
         }
     }
 
-    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's memory lock. Damage is returned
+    /// Works like [`Self::checkpoint`], for a caller that holds `checkpoint_lock` and the group's lock. Damage is returned
     /// as an error, and halts the group only at the next checkpoint.
     pub(super) fn checkpoint_locked(&self, group: &mut Group) -> Result<(), StoreError> {
         let Some(mut delta) = Delta::collect(group) else {
@@ -253,8 +257,8 @@ impl Inner {
     /// Runs `capture` on a group under its lock, to take a view of its state for a snapshot or a backup. `key_index` says whether
     /// `capture` needs the group's index of keys.
     ///
-    /// The view keeps the group's unstored changes in memory for as long as it exists. If these changes exceed the budget of all groups
-    /// together, a checkpoint therefore stores them first. Without that checkpoint:
+    /// The view keeps the group's unstored changes in memory for as long as it exists. A checkpoint therefore runs first if this one
+    /// group exceeds the whole node's budget for unstored changes. Without that checkpoint:
     /// 1. A backup takes a view, which keeps the changes of a large deletion in memory.
     /// 2. A later checkpoint stores these changes. They no longer count as unstored, although the view still holds them.
     /// 3. The node admits the next large deletion, runs out of memory, and is killed by the kernel.
@@ -351,6 +355,7 @@ pub(super) fn halt_if_damaged(
     let mut memory = slot.memory.write();
     if memory.in_memory_group().is_some() {
         *memory = Memory::Damaged;
+        // The slot keeps copies of some of the group's fields outside the lock.
         slot.refresh_copies(&memory);
     }
     Ok(())

@@ -3,6 +3,8 @@
 //! The first three quarters of a budget are granted to any holder. The last quarter is rationed: the first holder that needs this
 //! quarter can have a sixteenth of the whole budget, and each further holder can have less. Exhausting a large budget thus takes
 //! hundreds of holders.
+//!
+//! For example, holders that each take all they can from a budget of 64 get 48, 4, 2, 1, 1 and so on.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -97,13 +99,16 @@ impl<K: Copy + Eq + Hash> Budget<K> {
         if holder_amount <= self.floor || total <= self.max_per_holder() {
             return true;
         }
-        // The holder's allowance is `free² / limit`, and at least 1. `free` is the part of the last quarter that other holders
-        // have not reserved.
         let [holder_amount, total, limit] =
             [holder_amount, total, self.limit()].map(|amount| amount as u128);
-        total <= limit
-            && holder_amount
-                <= ((limit - total + holder_amount).min(limit / 4).pow(2) / limit).max(1)
+        if total > limit {
+            return false;
+        }
+        // The part of the last quarter that other holders have not reserved.
+        let free = (limit - total + holder_amount).min(limit / 4);
+        // The square makes the allowance shrink faster than `free`. With a limit of 64, a `free` of 16 allows 4, and 12 allows 2.
+        let allowance = (free.pow(2) / limit).max(1);
+        holder_amount <= allowance
     }
 
     /// Reserves `amount` even beyond the limit, for a resource that is already in use.

@@ -4,9 +4,11 @@
 //! ```text
 //! request ─▶ wait while the group exceeds its rate ─▶ permit ─▶ write or read ─▶ the dropped permit records the timing
 //! ```
-//! Work is counted in request units ([`Cost`]), where one unit is about one small put. A group's rate is the lower of its configured
-//! rate and the [`fairness`] ceiling. That ceiling is a node-wide rate limit, which throttles the busiest groups while the node is
-//! saturated, to protect the smaller groups.
+//! Work is counted in request units ([`Cost`]), where one unit is about one small put. A `Tenant` is the admission state of one group,
+//! and its `bucket` is the group's rate limit.
+//!
+//! A group's rate is the lower of its configured rate and the [`fairness`] ceiling. The ceiling is one rate that applies to each group
+//! of the node. It falls while the node is saturated, which throttles the busiest groups and protects the smaller ones.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -37,7 +39,7 @@ const DECISION_PERIOD: Duration = Duration::from_millis(100);
 /// The busiest groups are throttled only if at least this many smaller groups are active. A group that has the node to itself may
 /// saturate it.
 const MIN_PROTECTED_GROUPS: usize = 3;
-/// A group is active from this load, in units per second.
+/// The lowest load at which a group counts as active, in units per second.
 const MIN_ACTIVE_LOAD: f64 = 0.1;
 /// The minimum interval between two warnings about throttled addresses.
 const WARNING_PERIOD: Duration = Duration::from_secs(60);
@@ -66,8 +68,9 @@ pub struct Tenants {
 pub struct Permit<'a> {
     tenants: &'a Tenants,
     tenant: Arc<Tenant>,
-    /// The class of work that the request is charged to.
+    /// The class of work that the request is charged to, such as scans or lease renewals. Each lane gets the group's whole rate.
     pub(crate) lane: Lane,
+    /// The type of the request, under which its timing is recorded.
     kind: Kind,
     /// The times at which the request finished each stage.
     pub timeline: Arc<Timeline>,
@@ -158,6 +161,7 @@ impl Tenants {
             has_failed: true,
             queue_guard: None,
         };
+        // A lease renewal has a fixed cost, whatever its size.
         let cost = if kind == Kind::Renewal {
             Cost::MESSAGE
         } else {
@@ -176,7 +180,7 @@ impl Tenants {
     /// Like [`Self::room_in_stream`], for a watch. Watches are long-lived, so they must leave some memory for
     /// writes and renewals.
     pub fn room_for_watch(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
-        // A sixty-fourth of the most that one group may reserve must stay free.
+        // After this reservation, the group must still be able to reserve 1/64 of its maximum.
         self.room_in_stream(group, bytes).filter(|_| {
             self.memory
                 .can_take(group, self.memory.max_per_holder() / 64)
@@ -208,10 +212,11 @@ impl Tenants {
     pub(crate) async fn share_fairly(&self, mut is_saturated: impl FnMut() -> bool) {
         loop {
             tokio::time::sleep(DECISION_PERIOD).await;
+            // The closure receives the largest load, and returns whether the ceiling must fall.
             self.fairness.adjust_ceiling(|peak_load| {
+                let now = Instant::now();
                 // A group is protected if it is active, and has less than a quarter of the largest load.
-                let (now, protected_loads) =
-                    (Instant::now(), MIN_ACTIVE_LOAD..f64::from(peak_load) / 4.0);
+                let protected_loads = MIN_ACTIVE_LOAD..f64::from(peak_load) / 4.0;
                 let groups = self.groups.read();
                 let mut protected = groups.values().filter(|tenant| {
                     protected_loads.contains(&tenant.bucket.activity(now).units_per_second)
@@ -222,6 +227,7 @@ impl Tenants {
         }
     }
 
+    /// Changes the memory budget for the requests of all groups.
     pub(super) fn resize(&self, request_bytes: usize) {
         self.memory.resize(request_bytes);
     }

@@ -25,7 +25,7 @@ pub(super) const MAX_EVENTS: usize = 60;
 pub(super) const MAX_SLOW: usize = 20;
 
 /// Encodes groups compactly: their ids as `(first id, count)` runs of consecutive ids, and each group's health as one digit.
-/// The groups must be sorted by id.
+/// The groups must be sorted by id. For example, the ids 1, 2, 3 and 7 give the runs `[1, 3, 7, 1]`.
 pub(super) fn pack(groups: &[(u32, Health)]) -> GroupMap {
     let runs = groups.chunk_by(|(one, _), (next, _)| one.checked_add(1) == Some(*next));
     GroupMap {
@@ -50,8 +50,8 @@ pub fn unpack(map: &GroupMap) -> impl Iterator<Item = (u32, Health)> {
     }))
 }
 
-/// Returns the rates of entries that became durable. A node of an older release reports only committed entries,
-/// which are a close estimate.
+/// Returns a node's samples of how many log entries per second became durable. A node of an older release reports only the rate of
+/// committed entries (`entries`), which is a close estimate.
 #[doc(hidden)]
 pub fn durable_entries(series: &Series) -> &[f32] {
     if series.durable_entries.is_empty() {
@@ -63,8 +63,8 @@ pub fn durable_entries(series: &Series) -> &[f32] {
 
 /// Builds the overview on node `node_id`, from the `reports` of all nodes by node id.
 ///
-/// `names_at_quota` has the names of the groups that have reached their quota, by id. `directory` is the state of the cluster's
-/// metadata group, if there is one.
+/// `names_at_quota` has the names of the groups that have reached their storage quota, by id. The *directory* is the cluster's
+/// metadata group, which has a record of each group. `directory` is its state, if the cluster has one.
 pub(super) fn overview(
     node_id: u32,
     reports: &BTreeMap<u32, Report>,
@@ -136,7 +136,8 @@ fn show_as_damaged(groups: &mut [(u32, Health)], affected: &BTreeSet<u32>) {
     }
 }
 
-/// Adds the conflicts to the overview's problems, and shows the affected groups as damaged.
+/// Adds the conflicts to the overview's problems, and shows the affected groups as damaged. A conflict means that replicas disagree
+/// about a group's identity, or that several groups have the same name.
 pub(super) fn add_conflicts(overview: &mut OverviewResponse, conflicts: &[Conflict]) {
     if conflicts.is_empty() {
         return;
@@ -193,24 +194,25 @@ fn merge_group_health(reports: &BTreeMap<u32, Report>, nodes: &[Node]) -> Vec<(u
 fn merge_activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
     let (mut merged, mut loads) = (Activity::default(), BTreeMap::<u32, GroupLoad>::new());
     for node in nodes {
-        let sum = merged.series.get_or_insert_default();
-        if let Some(of_node) = &node.series {
-            for (sum, of_node) in [
-                (&mut sum.puts, &of_node.puts),
-                (&mut sum.gets, &of_node.gets),
-                (&mut sum.entries, &of_node.entries),
-                (&mut sum.syncs, &of_node.syncs),
+        let cluster_series = merged.series.get_or_insert_default();
+        if let Some(node_series) = &node.series {
+            for (cluster_samples, node_samples) in [
+                (&mut cluster_series.puts, &node_series.puts),
+                (&mut cluster_series.gets, &node_series.gets),
+                (&mut cluster_series.entries, &node_series.entries),
+                (&mut cluster_series.syncs, &node_series.syncs),
             ] {
-                combine(sum, of_node, std::ops::Add::add);
+                combine(cluster_samples, node_samples, std::ops::Add::add);
             }
             combine(
-                &mut sum.durable_entries,
-                durable_entries(of_node),
+                &mut cluster_series.durable_entries,
+                durable_entries(node_series),
                 std::ops::Add::add,
             );
-            combine(&mut sum.p50, &of_node.p50, f32::max);
-            combine(&mut sum.p99, &of_node.p99, f32::max);
+            combine(&mut cluster_series.p50, &node_series.p50, f32::max);
+            combine(&mut cluster_series.p99, &node_series.p99, f32::max);
         }
+        // A group's load (`units`) is the sum of its request units per second on all nodes.
         for load in node.busiest.iter().take(MAX_BUSIEST) {
             let sum = loads.entry(load.group_id).or_insert_with(|| GroupLoad {
                 units: 0.0,
@@ -234,11 +236,16 @@ fn merge_activity<'a>(nodes: impl Iterator<Item = &'a Activity>) -> Activity {
     merged
 }
 
-/// Merges one node's samples (`of_node`) into the cluster's samples (`sum`), position by position.
-fn combine(sum: &mut Vec<f32>, of_node: &[f32], merge_sample: fn(f32, f32) -> f32) {
-    sum.resize(sum.len().max(of_node.len()).min(SAMPLES), 0.0);
-    for (sum, of_node) in sum.iter_mut().zip(of_node) {
-        *sum = merge_sample(*sum, *of_node);
+/// Merges one node's samples into the cluster's samples, position by position. Both lists start with the newest sample.
+fn combine(
+    cluster_samples: &mut Vec<f32>,
+    node_samples: &[f32],
+    merge_sample: fn(f32, f32) -> f32,
+) {
+    let length = cluster_samples.len().max(node_samples.len()).min(SAMPLES);
+    cluster_samples.resize(length, 0.0);
+    for (merged, sample) in cluster_samples.iter_mut().zip(node_samples) {
+        *merged = merge_sample(*merged, *sample);
     }
 }
 

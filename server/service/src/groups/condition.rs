@@ -1,7 +1,7 @@
 //! Monitors a node's *condition*: whether its disk is healthy, full, stuck (hanging or too slow) or failed.
 //!
-//! [`watch`] is for programs that assemble a node from its parts. A complete node instead runs all
-//! [health rules](multiraft_server_cluster::internal::health), in `local/health.rs`.
+//! [`watch`] checks only the disk. It is for programs that build their own node from a Raft engine (`Host`) and a log (`LogDb`).
+//! The standard node runs all [health rules](multiraft_server_cluster::internal::health) instead, in `local/health.rs`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ pub async fn tell(health: &HealthReporter, status: ServingStatus) {
 
 /// Keeps the health service up to date, and transfers leaderships away while the disk is full or hangs. Never returns.
 pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthReporter) {
+    // The driver measures the disk, updates the health service, and carries out the decisions of `leadership`.
     let mut driver = HostDriver::new(Arc::clone(&host), health);
     let (mut leadership, mut last_condition) = (Leadership::default(), Condition::Well);
     loop {
@@ -42,10 +43,11 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
         if std::mem::replace(&mut last_condition, condition) != condition {
             driver.report(&Change::Condition(condition)).await;
         }
-        // `step` decides whether this node gives up its leaderships, or accepts leadership again. Such a decision is a "shift".
-        // This task checks no peers, so it names no preferred successors (the empty set), and assumes that a transfer is possible
-        // (`|| true`).
-        for shift in leadership.step(now(), condition, &BTreeSet::new(), || true) {
+        // This task checks no peers. It therefore prefers no node as the next leader, and assumes that a transfer is possible.
+        let preferred_successors = BTreeSet::new();
+        let can_transfer = || true;
+        // A "shift" is a decision that this node gives up its leaderships, or accepts leadership again.
+        for shift in leadership.step(now(), condition, &preferred_successors, can_transfer) {
             driver.shift(shift).await;
         }
         tokio::time::sleep(STEP_PERIOD).await;

@@ -3,7 +3,8 @@
 //! The metadata is a record of each node and each group. A Raft group called the *directory* stores it, and a node with a record
 //! there is *enrolled*. Requests read routes, policies and credentials from the local copy, so they never wait for the directory.
 //!
-//! A *tenant* is the set of clients of one group. It keeps its id and its certificates when a restore replaces that group.
+//! A *tenant* is the set of clients of one group. Its id is the id of its first group. A tenant keeps that id and its certificates
+//! when a restore replaces the group.
 //!
 //! A *quorum recovery* restarts a group that has lost its quorum, with fewer members. The replicas that it leaves out are *outcasts*.
 
@@ -30,14 +31,15 @@ use crate::access::certificate::TenantClaim;
 use crate::access::tenant_authority::TenantKeys;
 use crate::error::BackendError;
 
-/// The file in the data directory. A node that has it is enrolled.
+/// The name of the copy's file in the node's data folder. A node that has this file is enrolled.
 pub const FILE: &str = "cluster";
 /// The minimum pause between two writes of the file. The pause is also at least twenty times as long as the last write took.
 const SAVE_PAUSE: Duration = Duration::from_millis(250);
-/// How long this copy counts as in conflict after a peer has sent records that contradict it, for example after a rollback of disks.
+/// How long a conflict lasts after the last contradiction. A contradiction means that a peer has sent records that disagree with this
+/// copy, for example after a rollback of disks.
 ///
-/// Each contradiction restarts this time. A node that knows no leader of the directory queries its peers at far shorter intervals,
-/// so the conflict stays reported for as long as the records differ.
+/// A node that knows no leader of the directory queries its peers at far shorter intervals. A conflict therefore lasts for as long as
+/// the records differ.
 const CONFLICT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns the monotonic time since the first call. Contacts with the directory's leader and other waits are measured by it.
@@ -51,11 +53,11 @@ pub(crate) fn now() -> Duration {
 pub struct LocalRecords {
     /// The records, with their lookup tables.
     catalog: RwLock<Catalog>,
-    /// The last contact with the directory's leader.
+    /// This node's last successful report to the directory's leader. The leader's response has confirmed that the copy was current.
     contact: Mutex<Option<Contact>>,
     /// When a peer last sent records that contradict this copy.
     contradicted_at: Mutex<Option<Instant>>,
-    /// The engine's handle that lists the local outcasts. The engine may learn of a recovery before the records do.
+    /// The Raft engine's list of this node's outcasts. The engine may know of a quorum recovery before the records show it.
     supervision: OnceLock<Arc<Supervision>>,
     /// Signals each change of the records.
     changes: watch::Sender<()>,
@@ -74,7 +76,7 @@ impl TenantKeys for LocalRecords {
         let authority = group
             .authorities
             .iter()
-            .find(|it| it.generation == claim.generation)?;
+            .find(|authority| authority.generation == claim.generation)?;
         Some(authority.public_key.clone())
     }
 }
@@ -134,7 +136,7 @@ impl LocalRecords {
         last.is_none_or(|at| at.elapsed() >= CONFLICT_TIME)
     }
 
-    /// Whether a peer has recently contradicted this copy, and no leader has recently confirmed it.
+    /// Whether this copy is in conflict: within the last `CONFLICT_TIME`, a peer has contradicted it and no leader has confirmed it.
     pub(crate) fn is_in_conflict(&self) -> bool {
         let is_confirmed = |contact: Contact| now().saturating_sub(contact.at) < CONFLICT_TIME;
         let contradicted_at = *self.contradicted_at.lock();
@@ -198,8 +200,8 @@ impl LocalRecords {
     /// when the replica is deleted.
     pub(crate) fn keep_outcasts(&self, supervision: &Arc<Supervision>) {
         self.supervision.get_or_init(|| Arc::clone(supervision));
-        // The engine keeps outcasts once it knows that the node has a control plane, which is the directory. This call tells it so,
-        // by naming the lowest group id that a directory can have.
+        // A "control group" is the engine's term for the directory, and `FIRST_DIRECTORY` is the lowest id that such a group can have.
+        // The engine keeps outcasts as soon as this id is set.
         supervision.set_first_control_group(FIRST_DIRECTORY);
     }
 
@@ -217,19 +219,18 @@ impl LocalRecords {
     /// Keeps the file up to date, until the future is dropped. An older copy is valid too, so no change waits for a write.
     pub(crate) async fn keep_saved(self: Arc<Self>) {
         let mut changes = self.changes();
-        // An enrolled node writes the file once at the start. Any other node has nothing to save yet, so it starts with `is_saved` set.
-        // Later writes follow a change, or a failed write.
-        let mut is_saved = !self.is_enrolled();
+        // A write normally waits for a change. It does not wait at the start of an enrolled node, or after a failed write.
+        let mut needs_write = self.is_enrolled();
         let mut has_warned = false;
-        while !is_saved || changes.changed().await.is_ok() {
+        while needs_write || changes.changed().await.is_ok() {
             let started_at = Instant::now();
             let saved = Arc::clone(&self).save(None).await;
             // Only the first of several consecutive failures is logged.
             if !has_warned && let Err(error) = &saved {
                 tracing::warn!(%error, "the copy of the directory's records is not saved");
             }
-            is_saved = saved.is_ok();
-            has_warned = !is_saved;
+            needs_write = saved.is_err();
+            has_warned = saved.is_err();
             tokio::time::sleep(SAVE_PAUSE.max(20 * started_at.elapsed())).await;
         }
     }
@@ -238,15 +239,15 @@ impl LocalRecords {
     pub(crate) fn successor(&self, group: GroupId) -> Option<GroupId> {
         let catalog = self.read();
         let former = catalog.group(group.0).filter(|group| !is_live(group))?;
-        // A tenant is identified by its id together with the id of a directory.
+        // A tenant may have been restored from another cluster, so its identity includes the id of the directory that created it.
         let (directory_id, tenant) = tenant_of(former, catalog.cluster()?.directory_id);
         Some(GroupId(
             catalog.of_tenant_from(directory_id, tenant)?.group_id,
         ))
     }
 
-    /// Returns a predicate that tells whether a group was imported from a snapshot for a tenant, and does not serve it yet.
-    /// Clients cannot reach such a group, so the state machine pauses its leases.
+    /// Returns a predicate for pending imports. A pending import is a group that was created from a snapshot, and has not taken over
+    /// its tenant yet. Clients cannot reach such a group, so the state machine pauses its leases.
     pub(crate) fn pending_import_check(
         self: &Arc<Self>,
     ) -> Box<dyn Fn(GroupId) -> bool + Send + Sync> {
@@ -267,7 +268,7 @@ impl LocalRecords {
             || self
                 .supervision
                 .get()
-                .is_some_and(|it| it.is_outcast(group))
+                .is_some_and(|supervision| supervision.is_outcast(group))
     }
 
     /// Returns each group's dedicated client port, for the groups whose port `node` serves.
@@ -283,7 +284,8 @@ impl LocalRecords {
         // its id with an unrelated record, which does not count.
         local_ports.retain(|group, _| names::record_of(&catalog, *group, node).is_none());
         for (port, groups) in catalog.ports() {
-            // If several groups have the same port, a node serves it only for a group whose record applies to that node.
+            // Every node serves a port that belongs to one group. A port that several groups claim is served only for those groups
+            // for which `record_of` finds a record on this node.
             let is_served = |group: &GroupId| {
                 groups.len() == 1 || names::record_of(&catalog, *group, node).is_some()
             };
@@ -326,8 +328,10 @@ impl LocalRecords {
     pub(crate) async fn revoked(&self, claim: TenantClaim) {
         let mut revocations = self.revocations.subscribe();
         while revocations.changed().await.is_ok() {
-            // A tenant that is merely missing from this copy is not revoked. A failed lookup therefore counts only if the tenant comes
-            // from another cluster's directory, or if this copy has the record of its original group, whose id is the tenant's id.
+            // The lookup also fails if this copy merely lacks the tenant's record, and that is no revocation. A failure is conclusive
+            // in two cases:
+            // - The tenant comes from another cluster's directory.
+            // - This copy has the record of the tenant's first group.
             let is_of_other_directory = self
                 .cluster()
                 .is_some_and(|own| own.directory_id != claim.directory_id);

@@ -53,6 +53,7 @@ pub(super) async fn now(args: NowArgs) -> Result<(), Failure> {
     let uploads = Uploads::new(&directory, args.base);
     // `groups` formats a count of groups as text.
     let progress = || format!("waiting for {}", groups(uploads.pending(&selected).len()));
+    // `run` returns the outcome for the directory's records. The groups' outcomes are read from `uploads` below.
     let records_upload = with_progress(print_note, progress, uploads.run(&selected)).await;
     let mut failed_count = 0;
     for group in &selected {

@@ -60,8 +60,8 @@ pub(in crate::store) fn upgrade(store: &Store) -> Result<(), StoreError> {
         match copy(store, &legacy, group, row) {
             Err(error) if error.is_damage() => {
                 tracing::error!(%group, %error, "the group is not migrated, and will be refilled");
-                // The marker keeps the old database for the operator. The group starts empty, and is rebuilt from a snapshot or a
-                // peer.
+                // The marker file prevents the deletion of the old database, so that the operator can inspect it. The group starts
+                // empty, and is rebuilt from a snapshot or a peer.
                 fs::copy(store.dir.join(format::FILE), store.dir.join(KEEP_MARKER))?;
                 store.clear(group)?;
             }
@@ -95,7 +95,7 @@ fn groups(legacy: &Legacy) -> Result<Vec<(GroupId, GroupRow)>, StoreError> {
 
 /// Whether an earlier, interrupted migration has already copied this group.
 fn is_copied(store: &Store, group: GroupId, row: GroupRow) -> bool {
-    // The summary is the row with a group's applied index, revisions, checksums and totals.
+    // The summary is the new tree's row with the group's `GroupState` (its applied index and revisions), checksums and totals.
     let found = store.view(group).and_then(|view| view.summary());
     store.close(group);
     matches!((row, found), (GroupRow::Present(state), Ok(Some(found))) if found.state == state)

@@ -6,11 +6,12 @@ use multiraft_proto::console::{Health, Node, Problem};
 
 use super::{about, label, problem, remedy};
 
-/// Returns a problem if the node reports a memory shortage. The [`Health`] value only gives its severity.
+/// Returns a problem if the node reports a memory shortage. The problem's [`Health`] value only serves as its severity.
 pub(super) fn of_node(node: &Node) -> Option<Problem> {
     let shortage = node.memory_shortage.as_ref()?;
     // `stopped_groups` counts the groups that refuse new data because of the shortage.
     let (health, state, effect) = match shortage.stopped_groups {
+        // `Quota` is the severity of a group that is close to its size limit.
         0 => (
             Health::Quota,
             "is running out of memory",

@@ -1,7 +1,7 @@
 //! Builds the request head with which this node forwards a client's call to another node.
 //!
 //! The receiver has no connection to the client, so extra headers carry what it would have learnt from one: the client's
-//! certificates and address, and the host name and port that it has used. These headers are trusted only on a tunnel, which is an
+//! certificates and address, and the host name and port that it has dialled. These headers are trusted only on a tunnel, which is an
 //! HTTP/2 connection between two nodes. If a client sets these headers itself, its values are not passed on.
 
 use std::net::SocketAddr;
@@ -54,13 +54,13 @@ impl Credentials {
         head: &Parts,
         group: Option<&GroupRef>,
     ) -> Result<HeaderMap, Status> {
-        // Enough for the usual number of headers.
+        // The capacity is enough for the usual number of headers.
         let mut headers = HeaderMap::with_capacity(12);
         for name in [
             "content-type",
             "grpc-timeout",
             "grpc-encoding",
-            NEEDS_LEADER,
+            NEEDS_LEADER, // etcd's request to fail at once if the group has no leader
         ] {
             if let Some(value) = head.headers.get(name) {
                 headers.insert(name, value.clone());

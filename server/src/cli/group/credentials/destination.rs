@@ -29,8 +29,8 @@ pub(super) struct Staged {
     files: Vec<(TempPath, PathBuf)>,
     /// The Kubernetes Secrets, if they go to standard output instead of files.
     stdout_text: Option<String>,
-    /// The text that tells the user where the credentials are, and how to use them. The caller appends it directly to a heading with
-    /// the group and the generation, so it starts with the colon or the line break that ends that heading.
+    /// The text that tells the user where the credentials are, and how to use them. It starts with a colon or a line break, because
+    /// the caller appends it directly to a heading.
     report: String,
 }
 
