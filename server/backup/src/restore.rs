@@ -1,9 +1,16 @@
 //! Reads a group back from the bucket, either to restore it or to verify its objects.
 //!
-//! A group's backup consists of full copies (*bases*) and of incremental uploads (*slices*). A restore *joins* a *chain*: it merges
-//! one base with the slices that lead to the restore point. A missing slice is a *hole*.
+//! A group's backup consists of full copies (*bases*) and of incremental uploads (*slices*). A missing slice is a *hole*.
 //!
-//! A verification divides the objects into *runs*, each of which is a base with all slices before the next base.
+//! ```text
+//! base slice slice (hole) slice   base slice slice
+//! └─── chain ────┘                └─── chain ────┘
+//! └─────────── run ───────────┘   └──── run ─────┘
+//! ```
+//! A *run* is a base with all slices before the next base. Its *chain* is the part before the first hole.
+//!
+//! - A restore (`Archive::fetch`) *joins* one chain: it merges the base with the slices that lead to the restore point.
+//! - A verification (`Archive::verify`) joins the newest chain or all chains, discards the result, and checks that no object is missing.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -25,9 +32,10 @@ const OBJECTS_AHEAD: usize = 16;
 /// A group's state at one restore point.
 pub struct Snapshot {
     joined: Joined,
+    /// The restored revision, and a time by which the group had reached it.
     pub moment: Moment,
-    /// The time of the object that contains the restore point, if that object has changed etcd's users or roles. It is then unknown
-    /// whether that change came before or after the point.
+    /// Set if etcd's users or roles have changed so near the restore point that the order of the two is unknown. Both then lie within
+    /// one object. The value is the time at which that object ends, so the change happened no later.
     pub users_changed_by: Option<Time>,
 }
 
@@ -45,7 +53,7 @@ impl Snapshot {
     }
 }
 
-/// The part of a group's folder that is verified.
+/// Which of a group's objects are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extent {
     /// Only the objects that restore the newest state.
@@ -116,14 +124,21 @@ impl Archive {
     ) -> Result<(Moment, Option<Time>), Error> {
         // `users_since` is the time of the object from which the restored users come.
         let (mut users_since, mut users_changed_by) = (Time::default(), None);
-        let (mut moment, mut ahead) = (plan.moment, VecDeque::new());
+        let (mut moment, mut started_downloads) = (plan.moment, VecDeque::new());
         let mut downloads = plan.chain.iter().map(|object| self.download(object));
-        for (at, object) in plan.chain.iter().enumerate() {
-            ahead.extend(downloads.by_ref().take(OBJECTS_AHEAD - ahead.len()));
-            let download = ahead.pop_front().expect("each object has a download");
+        for (position, object) in plan.chain.iter().enumerate() {
+            started_downloads.extend(
+                downloads
+                    .by_ref()
+                    .take(OBJECTS_AHEAD - started_downloads.len()),
+            );
+            let download = started_downloads
+                .pop_front()
+                .expect("each object has a download");
             self.read(download, |opened| {
                 verdict.record(Ok(opened.key_id));
-                // A mark records when the group reached a revision. The earliest mark at or beyond the restored revision gives its time.
+                // The header's marks record when the group reached certain revisions. The earliest mark at or beyond the restored
+                // revision gives the time of the restore point.
                 let (marks, digest) = (opened.header.marks.iter(), opened.header.digest);
                 for mark in marks.filter(|mark| mark.revision >= plan.moment.revision) {
                     moment.time = moment.time.min(Time(mark.millis));
@@ -132,11 +147,12 @@ impl Archive {
                     reader: opened,
                     progress,
                 };
-                let end = join.add(&mut body, digest, plan.ending(at))?;
+                // `ending` says whether the object ends before, at or after the restore point. `end` is its last revision and log index.
+                let end = join.add(&mut body, digest, plan.ending(position))?;
                 if end != object.name.end() {
                     return Err(invalid("its content does not end where its name says"));
                 }
-                if at + 1 == plan.chain.len() {
+                if position + 1 == plan.chain.len() {
                     join.check()?;
                 }
                 Ok(())
@@ -167,10 +183,10 @@ impl Archive {
             if verdict.errors.is_empty() {
                 return Ok(verdict);
             }
-            // The errors may come from the listing itself, because it is not atomic: it can miss one upload and show the next one, or
-            // show objects that retention then deletes. The errors are final in either of two cases:
-            // - A new listing only has further objects at its end.
-            // - The check was already repeated, and retention has not deleted the oldest object since the last listing.
+            // A listing is not atomic, and so can cause false errors: it can miss one upload and show the next one, or show objects
+            // that retention then deletes. A new listing shows that the errors are real in either of two cases:
+            // - It begins with all objects of the old listing, so the old one was accurate.
+            // - The check was already repeated, and the oldest object is still the same, so retention has deleted nothing.
             let new_listing = self.pieces(group)?;
             if new_listing.starts_with(&objects)
                 || (is_repeated && new_listing.first() == objects.first())
@@ -196,7 +212,8 @@ impl Archive {
             // With `Extent::All`, the loop below reads the objects, so only an error of the planning matters here.
             (planned, _) => verdict.errors.extend(planned.err()),
         }
-        // A line has the objects of one timeline. A quorum recovery or a rollback reuses revisions, and so begins a new timeline.
+        // A *line* has the objects of one timeline, which is a branch of the group's history. A quorum recovery or a rollback reuses
+        // revisions, and so begins a new timeline.
         for line in lines(objects).filter(|_| extent == Extent::All) {
             runs(line).for_each(|run| self.verify_run(run, &mut verdict, progress));
             let consecutive_runs = runs(line).zip(runs(line).skip(1));
@@ -207,20 +224,22 @@ impl Archive {
                 }));
         }
         if let Some(last) = objects.last().map(|object| object.name) {
-            // The nodes' heartbeat objects state where each group's backup ends. `None` means that the listing ends before that.
+            // The nodes write heartbeat objects, which state where each group's backup ends. `complete_until` returns `None` if the
+            // listing ends earlier, so that its newest objects are missing.
             verdict.complete = heartbeats.complete_until(group, objects);
             if verdict.complete.is_none() {
                 let last = Moment::end_of(last);
                 verdict.errors.push(Error::Hole { group, last });
             }
-            // Slices without a base are an error, unless they precede the oldest base that retention keeps (the anchor). An
-            // interrupted deletion may have left such slices.
-            let keep = heartbeats.keep();
-            let anchor =
-                keep.and_then(|keep| keep.anchor(objects, last.timeline, self.bucket.now()));
+            // Each line must begin with a base. The objects before the oldest base that retention keeps are exempt, because an
+            // interrupted deletion may have left slices there.
+            let retention = heartbeats.keep();
+            let oldest_kept_base = retention
+                .and_then(|retention| retention.anchor(objects, last.timeline, self.bucket.now()));
             let kept_lines =
-                lines(&objects[anchor.unwrap_or(0)..]).filter(|_| extent == Extent::All);
-            // A detached part consists of slices that continue no base. A line that begins with such a part has lost its oldest base.
+                lines(&objects[oldest_kept_base.unwrap_or(0)..]).filter(|_| extent == Extent::All);
+            // `parts` splits a line into stretches that continue a base, and "detached" stretches that do not. A line whose first
+            // part is detached has lost its oldest base.
             let first_parts = kept_lines.filter_map(|line| parts(line).next());
             for (_, part) in first_parts.filter(|(is_detached, _)| *is_detached) {
                 let lost = Moment::end_of(part[part.len() - 1].name);
@@ -245,7 +264,7 @@ impl Archive {
     fn verify_run(&self, run: &[Listed], verdict: &mut Verdict, progress: &AtomicU64) {
         let (last, plan) = (chain_end(run), Plan::of_run(run));
         self.verify_plan(&plan, verdict, progress);
-        // The objects that are not in the chain cannot be joined, so they are only authenticated.
+        // The objects that are not in the chain cannot be joined, so they are only read to their end, which authenticates them.
         for object in run.iter().filter(|object| {
             plan.chain
                 .binary_search_by_key(&object.name, |it| it.name)

@@ -4,9 +4,13 @@
 //! *directory*, stores a record of each node and each group. A node *enrols* to get its record, and keeps a copy of all records.
 //! A node can instead run in place of one member of an etcd cluster (an *etcd member*), with a single group.
 //!
-//! The *log* is the write-ahead log that all groups share. The *store* holds their keys. The *event hub* receives the engine's events,
-//! and tracks the leader and the members of each local group. The *gate* is the entry point through which request handlers reach
-//! the groups. Its `tenants` is the admission control, which limits the load from each group and each client address.
+//! `Node::assemble` starts these parts, in this order:
+//! 1. The storage: the *log* is the write-ahead log that all groups share, and the *store* holds their keys.
+//! 2. The API port and the Raft port.
+//! 3. The engine, and the *event hub*, which tracks the leader and the members of each local group from the engine's events.
+//! 4. The *gate*, through which request handlers reach the groups. `gate.tenants()` is its admission control, which limits the load
+//!    from each group and each client address.
+//! 5. The enrolment, the background tasks, and the gRPC and HTTP services.
 
 mod enrolment;
 #[doc(hidden)]
@@ -164,7 +168,9 @@ fn raft_advice(error: &multiraft_transport::Error) -> String {
 /// A running node.
 pub struct Node {
     parts: NodeParts,
+    /// The administrative operations, which the services share.
     operations: Arc<Operations>,
+    /// Sets the status that the gRPC health service reports.
     health: HealthReporter,
     /// Tells `server`, the task that serves the API, to stop.
     stop: oneshot::Sender<()>,
@@ -215,13 +221,14 @@ impl Node {
         settings.config.node = enrolment::node_id(&settings).await?;
         let settings = Arc::new(settings);
         let config = &settings.config;
-        let memory = MemoryShares::of(&settings, process::memory_limit());
+        let memory_shares = MemoryShares::of(&settings, process::memory_limit());
         // The bucket is the object store of the continuous backup, if one is configured. Dropping `closer` cancels all calls to it.
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
-        let (log, machine) = storage::open(disk.clone(), config, memory.machine).await?;
+        let (log, machine) = storage::open(disk.clone(), config, memory_shares.machine).await?;
         // A group's in-memory key index must not be loaded if it would exceed the memory limit. The replay of the log loads indexes,
         // so the limit is set first.
         memory::limit_index_loading(&machine);
+        // This node's copy of the directory's records.
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
         machine.hold_leases_of(records.pending_import_check());
@@ -229,6 +236,7 @@ impl Node {
         let api =
             listeners::listen(&settings, &config.api_host, config.api_port, listeners::API).await?;
         check_exposure(config, &api)?;
+        // An ordinary node gets the default values of an etcd member's settings.
         let etcd_member = settings.mode.member().cloned().unwrap_or_default();
         let tls = api_certificates(config, etcd_member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
@@ -252,8 +260,9 @@ impl Node {
             events: events.clone(),
             connections: events.clone(),
         };
-        let engine = engine_config(config, &log, &memory);
-        // An *outcast* is a replica that a forced recovery of its group has left out. `keep_outcasts` stops it, but keeps its data.
+        let engine = engine_config(config, &log, &memory_shares);
+        // A group can be recovered by force after a lost quorum. A replica that the recovery has left out is an *outcast*.
+        // `keep_outcasts` makes the engine stop such a replica instead of deleting it.
         let host = Arc::new(if settings.mode.member().is_some() {
             // As in etcd, a wiped member does not rejoin by itself.
             Host::start_without_rejoins(engine, host_parts)
@@ -262,12 +271,13 @@ impl Node {
             Host::start(engine, host_parts)
                 .inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
         });
-        // With exports enabled, the engine keeps a replica that may hold the last copy of a write until its data is saved to a file.
+        // A replica that must be discarded may hold the last copy of a write. With exports enabled, the engine keeps that replica until
+        // its data is saved to a file.
         host.supervision().enable_exports();
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.with_node_parts(transport.clone(), records, &settings);
-        let gate = Gate::with_settings(Arc::new(backend), &memory.clients, settings.clone());
+        let gate = Gate::with_settings(Arc::new(backend), &memory_shares.clients, settings.clone());
         let parts = NodeParts {
             about,
             host,
@@ -291,9 +301,11 @@ impl Node {
         let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
-        // `tell` sets the status that the gRPC health service reports.
         condition::tell(&health, ServingStatus::Serving).await;
-        enrolment::enrol_and_sync(&operations.agent, &settings, !parts.events.is_empty()).await?;
+        // The agent is this node's client of the directory.
+        let has_groups = !parts.events.is_empty();
+        enrolment::enrol_and_sync(&operations.agent, &settings, has_groups).await?;
+        // The reporter describes this node to its own web console, and to its peers.
         let reporter = Arc::new(Reporter::new(operations.clone()));
         let console = Console::new(reporter.clone());
         let mut background = spawn_background(&parts, config, collector);
@@ -305,9 +317,11 @@ impl Node {
             backup::Shipping::start(operations.shipper.clone().zip(closer), clocks_compared);
         background.spawn_boxed(peers::serve(reporter));
         background.spawn_boxed(console.clone().sample_history());
+        // The periodic health checks.
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
         let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
+        // This task listens on the ports that are dedicated to single groups.
         background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
         listeners::open(&settings, &mut port, &mut background).await?;
         let server = serve(&operations, health_service, page, console, port, stopped)?;
@@ -650,13 +664,13 @@ fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineC
 ///
 /// Clients may already wait at the port. etcd's clients treat an unknown group as a final error, which would end their watches.
 async fn wait_for_groups(host: &Host<KvMachine>) {
-    // In each iteration of its loop, a shard first sends its responses, and then publishes its events. Only the response to a second
-    // request therefore proves that the event hub has the events of the first iteration.
+    // In each iteration of its loop, a shard responds to requests before it publishes its events. The first response may thus arrive
+    // before the events. The second response comes from a later iteration, which proves that the event hub has those events.
     for _ in 0..2 {
         host.status(&[]).await;
     }
     // After a crash, the stored state may be minutes old. No client should read it before the log is replayed.
-    // `behind` has the groups with unapplied entries in every poll so far, and is `None` before the first poll.
+    // `behind` has the groups that have had unapplied entries in every poll so far. It is `None` before the first poll.
     let (started_at, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
     while behind.as_ref().is_none_or(|behind| !behind.is_empty())
         && started_at.elapsed() < REPLAY_TIMEOUT

@@ -20,7 +20,7 @@ const MAX_CONCURRENT_DELETIONS: usize = 32;
 
 /// Returns the ids of the tenants' groups, from `--first-group` on, after checking that each serves a read.
 ///
-/// Returns `None` if a group is missing and `--first-group` was not given.
+/// A missing group is an error if `--first-group` was given. Without that flag, the ids start at 1, and a missing group gives `None`.
 pub(super) async fn existing(
     args: &TenantsArgs,
     options: &Options,

@@ -27,8 +27,8 @@ const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a wait continues without progress while the planner reports an obstacle. The wait does not fail at once, because some
 /// obstacles end by themselves, such as a node that has not sent its first report yet.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an import waits for a node that is down, full or not active. For an import, this also replaces `BLOCKED_TIMEOUT`. The
-/// timeout is long, because the import's own writes can stall a disk, and because a failure discards the whole upload.
+/// How long an import waits for an obstacle to end, or for a node that is down, full or not active. The timeout is long, because the
+/// import's own writes can stall a disk, and because a failure discards the whole upload.
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a wait continues without progress if no obstacle is reported, or if the directory is unreachable.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
@@ -95,8 +95,8 @@ impl Directory {
             // A node's "wish" is the state that the operator has requested for it.
             match record.wish() {
                 Wish::Retired if state.replicas == 0 => Ok(Break(record)),
-                // The retirement was cancelled. This is certain only if the directory has a leader, because the response otherwise
-                // comes from the node's own copy of the records, which may be stale.
+                // The retirement was cancelled. This is certain only if the directory has a leader. Without one, the survey comes from
+                // the queried node's copy of the records, which may be stale.
                 Wish::Active | Wish::Maintenance if directory.survey.leader != 0 => Err(directory
                     .incomplete(format!(
                         "node {node} is not leaving any more: another command has changed that"
@@ -162,7 +162,8 @@ impl Directory {
             let is_on_every_usable_node = usable_nodes(directory)
                 .iter()
                 .all(|it| record.nodes.contains(it));
-            // Fewer voters than requested suffice if they form a quorum, and the planner cannot add another voter.
+            // Fewer voters than requested suffice if they form a quorum and the planner cannot add another voter. That is the case if
+            // no usable node is left, or if the planner reports an obstacle.
             let has_enough_voters = record.nodes.len() >= directory.import_quorum(record.voters)
                 && (is_on_every_usable_node || !progress.blocked.is_empty());
             match record.state() {
@@ -246,7 +247,8 @@ impl Directory {
                 Ok(Break(outcome)) => return Ok(outcome),
                 Ok(Continue(progress)) => {
                     on_progress(&progress);
-                    // The number of concurrent moves is limited, so the remaining replicas may be queued behind other moves.
+                    // The cluster limits its concurrent moves. While any move runs, a remaining replica that is not blocked counts
+                    // as queued.
                     let is_queued =
                         self.survey.move_count > 0 && progress.blocked.len() < progress.left;
                     let has_count_changed = previous_left != Some(progress.left);
@@ -336,13 +338,14 @@ fn obstacle_lines(blocked: &[Blocked]) -> String {
         .map(|group| group.obstacle.as_str())
         .collect();
     let line = |obstacle: &str| {
-        let mut all = blocked.iter().filter(|group| group.obstacle == obstacle);
-        let first = all.by_ref().take(MAX_NAMED_GROUPS);
-        let mut names: Vec<String> = first
+        let mut affected = blocked.iter().filter(|group| group.obstacle == obstacle);
+        let named = affected.by_ref().take(MAX_NAMED_GROUPS);
+        let mut names: Vec<String> = named
             .map(|group| group_label(group.group_id, &group.name))
             .collect();
+        // The groups beyond `MAX_NAMED_GROUPS` are only counted.
         names.extend(
-            Some(all.count())
+            Some(affected.count())
                 .filter(|more| *more > 0)
                 .map(|more| format!("{more} more")),
         );

@@ -4,8 +4,10 @@
 //! stale, so a changed record alone does not stop a group from serving under its former name.
 //!
 //! The group therefore commits the change to its own log, in an entry that is called a *fence*. After that entry, the group refuses
-//! calls under its former name. A group that is deleted or being replaced is *sealed*: it refuses all clients. Until the fence is
-//! logged, the record lists the fence as `pending`, and the directory gives the name to no other group.
+//! calls under its former name. Until the fence is logged, the record lists the fence as `pending`, and the directory gives the name
+//! to no other group.
+//!
+//! The fence of a group that is deleted, or that a restored group replaces, also *seals* it: the group then refuses all clients.
 //!
 //! ```text
 //! delete, rename, replace ─▶ the record holds the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
@@ -38,8 +40,10 @@ impl Fencing {
     }
 }
 
-/// Clears the record's pending fence. A deletion can request a purge (the final removal of the group's data) right after its fence.
-/// In that case, the record is marked as purged.
+/// Clears the record's pending fence.
+///
+/// A deletion can ask that a purge (the final removal of the group's data) follows its fence at once. The record then becomes a
+/// tombstone, which marks the group as purged.
 pub(super) fn without_pending_fence(mut group: GroupRecord) -> GroupRecord {
     match group.pending.take() {
         Some(pending) if pending.purges => to_tombstone(group),

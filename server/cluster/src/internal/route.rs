@@ -63,7 +63,7 @@ pub fn is_staying_voter(record: &GroupRecord, node: NodeId) -> bool {
 /// Whether a node serves its own client without trying another member. `own` is the fitness of its replica. `record` is the group's
 /// record, unless the group has none or is deleted.
 pub fn serves_here(node: NodeId, own: Fitness, record: Option<&GroupRecord>) -> bool {
-    // A pinned group is one whose members the operator chooses. Its record's list of voters is not checked.
+    // The operator chooses the members of a pinned group. Any fit replica of such a group serves, whichever voters the record lists.
     own == Fitness::Fit
         && record.is_none_or(|record| record.is_pinned || is_staying_voter(record, node))
 }
@@ -97,8 +97,8 @@ pub fn accepts_call(fitness: Fitness, round: Round) -> bool {
 
 /// Returns the members to try again after all have declined: those that are fitter than the local replica, the fittest first.
 pub fn last_resorts(own: Fitness, mut declined: Vec<(NodeId, Fitness)>) -> Vec<NodeId> {
-    // A fit replica forwards only because it is leaving the group. It then ranks as `Sick`, so a member that is merely waiting is
-    // preferred.
+    // A node with a fit replica forwards a call only if that replica is leaving the group. The replica then counts as `Sick`, so that
+    // a member that is merely `Waiting` is preferred.
     let own = if own == Fitness::Fit {
         Fitness::Sick
     } else {

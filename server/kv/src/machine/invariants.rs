@@ -24,6 +24,7 @@ impl KvMachine {
             assert!(group.state.compacted <= group.state.revision);
             // A sweep deletes the history that a compaction has made obsolete.
             assert!(group.summary().swept_revision <= group.state.compacted);
+            // The slot has atomic copies of the group's sizes.
             assert_eq!(slot.bytes.load(Relaxed), group.bytes(), "the quota's copy");
             // Changes are "unstored" until a checkpoint writes them to disk.
             let unstored_bytes = group.recent.unstored_bytes();
@@ -54,7 +55,7 @@ impl KvMachine {
 /// Settings are all data other than keys: leases, users, roles, the name, alarms and options.
 fn check_settings(group: &Group) {
     let (mut sum, mut lease_count) = (Sum::default(), 0);
-    let (mut name, mut corrupt) = (String::new(), BTreeSet::new());
+    let (mut name, mut corrupt_members) = (String::new(), BTreeSet::new());
     for (key, value) in group.settings.rows() {
         sum += Sum::of_setting(key, value);
         match Setting::decode(key, value).expect("a valid row") {
@@ -68,12 +69,15 @@ fn check_settings(group: &Group) {
                 lease_count += 1;
             }
             Setting::Name(stored) => name = stored,
-            Setting::Corrupt(member) => corrupt.extend([member]),
+            Setting::Corrupt(member) => corrupt_members.extend([member]),
             Setting::Options(options) => assert_eq!(options, group.options),
             Setting::Auth(_) => {} // only the sum covers users and roles
         }
     }
-    assert_eq!((&name, &corrupt), (&group.name, &group.corrupt_members));
+    assert_eq!(
+        (&name, &corrupt_members),
+        (&group.name, &group.corrupt_members)
+    );
     assert_eq!(lease_count, group.leases.iter().count());
     assert_eq!(sum, group.settings.sum());
 }

@@ -1,8 +1,8 @@
 //! Read-only transactions, which one replica serves without a log entry.
 //!
-//! A transaction first finds its keys in the group's *index*, the in-memory map from keys to revisions. It then fetches their
-//! values from the store. Only the index lookups lock the group, so entries can be applied while values are fetched. All reads use
-//! the revision at which the comparisons were evaluated.
+//! A transaction first finds its keys in the group's *key index*, the in-memory map from keys to revisions. It then fetches their
+//! values from the store. Only the lookups in the key index lock the group, so entries can be applied while values are fetched.
+//! All reads use the revision at which the comparisons were evaluated.
 
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_proto::etcdserverpb::request_op::Request;
@@ -53,7 +53,7 @@ impl ReadConsistency {
 
 impl KvMachine {
     /// Executes a read-only transaction (see [`ReadConsistency::of`]) after checking the sender's permissions. The group must have
-    /// applied the log entry at index `needed`.
+    /// applied the log entry at index `min_applied`.
     ///
     /// Returns `None` if a compaction or a snapshot has removed the revision that is read; the transaction must then go through the log.
     /// `should_continue` gets the bytes by which the response grows, and cancels the read by returning false. See
@@ -61,7 +61,7 @@ impl KvMachine {
     pub(crate) fn read_only_txn(
         &self,
         id: GroupId,
-        needed: Index,
+        min_applied: Index,
         credentials: &Credentials,
         txn: &TxnRequest,
         should_continue: &mut dyn FnMut(usize) -> bool,
@@ -69,7 +69,7 @@ impl KvMachine {
         let request = command::Request::Txn(txn.clone());
         let begin = |group: &Group| {
             self.inner.check_not_corrupt(group)?;
-            check_applied(group, needed)?;
+            check_applied(group, min_applied)?;
             let guard = Guard {
                 auth: &group.auth,
                 leases: &group.leases,
@@ -87,12 +87,12 @@ impl KvMachine {
                 instance_id: group.instance_id,
                 budget: ResponseBudget::new(MAX_RESPONSE_BYTES),
             };
-            // The index alone decides the comparisons of versions, revisions and leases.
+            // The key index alone decides the comparisons of versions, revisions and leases.
             let metadata_matches =
                 metadata_compares.all(|compare| metadata_comparison_holds(group, compare));
             Ok::<_, KvError>((reader, metadata_matches))
         };
-        // The pin keeps the index in memory between the lookups.
+        // The pin keeps the key index in memory between the lookups.
         let _pin = self.pin(id);
         let (mut reader, metadata_matches) = self.inner.read_with_index(id, begin)??;
         match reader.build_response(txn, metadata_matches, should_continue) {
@@ -194,8 +194,9 @@ impl Reader<'_> {
             (added_bytes == 0 || self.budget.try_spend(change)) && should_continue(added_bytes)
         };
         let response = found_keys.build_response_while(fits, request, self.header, fetch)?;
+        // `response` is `None` if `fits` has returned false: either the budget is exceeded, or the caller has cancelled the read.
         if self.budget.remaining().is_none() {
-            return Err(Refusal::TooLarge.into()); // the response exceeds its budget
+            return Err(Refusal::TooLarge.into());
         }
         let mut response = response.ok_or(KvError::Interrupted)?;
         // A response inside a transaction carries no Raft term.
@@ -203,8 +204,9 @@ impl Reader<'_> {
         Ok(response)
     }
 
-    /// Finds the keys of a range in the index. Also returns a point-in-time view of the store, from which their values can be fetched.
+    /// Finds the keys of a range in the key index. Also returns a point-in-time view of the store, which has their values.
     fn find(&self, request: &RangeRequest) -> Result<(Search, View), Abort> {
+        // The search calls `on_step` between its steps. Only an error would cancel the search.
         let on_step = |_: &_| Ok(());
         self.inner.search(self.id, request, on_step, |group| {
             if group.instance_id != self.instance_id || group.state.compacted > self.header.revision

@@ -35,12 +35,12 @@ const KEYSPACES: &str = "keyspaces";
 const KEEP_MARKER: &str = "keep-damaged";
 /// A downgrade builds the database in this directory of the store.
 const DOWNGRADE_DIR: &str = "downgrade";
-/// This value and the next two replace a group's state in the keyspace `groups`; see the table above.
+// The one-byte markers that can replace a group's state in the keyspace `groups`; see the table above.
 const REMOVING: u8 = 2;
 const RESTORING: u8 = 3;
 const EMPTIED: u8 = 4;
-/// Only damage can produce a sequence number this high in fjall's journal. The numbers have no checksum there, and fjall panics at
-/// twice this value.
+/// The lowest sequence number in fjall's journal that counts as damage. The journal has no checksum for these numbers, and fjall
+/// panics when one reaches twice this value.
 const DAMAGED_SEQNO: u64 = 1 << 62;
 
 /// An open database of the old format, with its keyspaces.

@@ -44,7 +44,7 @@ pub enum Uncertified {
 }
 
 impl Certificates {
-    /// Reads the files.
+    /// Loads the certificate files, with the default TLS policy.
     pub fn open(
         files: CertificateFiles,
         uncertified: Uncertified,
@@ -66,7 +66,7 @@ impl Certificates {
         .map(|config| Self { config })
     }
 
-    /// Returns whether clients are asked for certificates.
+    /// Returns whether the handshake asks clients for certificates.
     pub fn asks(&self) -> bool {
         self.config.current().client_verifier.is_some()
     }

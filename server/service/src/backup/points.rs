@@ -1,7 +1,9 @@
 //! Lists the backup bucket to find the revisions to which a group can be restored. The web console shows them.
 //!
-//! A restore replaces a group with a new one that has the same owner (tenant). The listing therefore covers all groups that the
-//! tenant has had. A timeline is one branch of a group's history. `Shipper` is the node's backup uploader.
+//! A restore replaces a group with a new one that has the same owner (*tenant*). The listing therefore covers all groups that the
+//! tenant has had.
+//!
+//! A *timeline* is one branch of a group's history. `Shipper` is the node's backup uploader.
 
 use std::sync::Arc;
 
@@ -20,6 +22,7 @@ impl Shipper {
         let unknown = || Status::not_found(format!("the directory has no group {group}"));
         let (directory, tenant_groups) = self.tenant_groups(group).ok_or_else(unknown)?;
         let bucket = Arc::clone(&self.bucket);
+        // A semaphore limits the concurrent listings.
         let permit = Arc::clone(&self.console_listings).acquire_owned().await;
         let listing = tokio::task::spawn_blocking(move || {
             let _permit = permit; // the task holds the permit, because it outlives a cancelled caller

@@ -68,7 +68,7 @@ type PeerLane = (NodeId, Lane);
 
 /// Why a forwarded call has no response.
 pub(crate) enum CallFailure {
-    /// The call can be sent elsewhere: the peer has not received it, or it is safe to repeat and its connection has failed.
+    /// The call can be sent elsewhere. Either the peer has not received it, or the call is safe to repeat and its connection has failed.
     NotSent,
     /// A dial or a ping is overdue, although the peer may only be slow. The call has not been sent, or is safe to repeat.
     Overdue,
@@ -80,6 +80,7 @@ pub(crate) enum CallFailure {
 #[derive(Clone)]
 pub(crate) struct Links {
     transport: Arc<TcpTransport>,
+    /// The Raft election timeout.
     election_time: Duration,
     by_peer: Arc<Mutex<BTreeMap<PeerLane, Link>>>,
 }
@@ -184,8 +185,10 @@ impl Links {
         }
     }
 
-    /// Whether a peer counts as down on the lane `Calls` or `Streams`. Such a peer is also dialled again in the background. Forwarded
-    /// calls avoid that peer, so nothing else would detect that it is back.
+    /// Whether a peer counts as down on the lane `Calls` or `Streams`.
+    ///
+    /// As a side effect, such a peer is dialled again in the background. Forwarded calls avoid that peer, so nothing else would detect
+    /// that it is back.
     pub fn is_down(&self, peer: NodeId, address: &PeerAddress) -> bool {
         let (by_peer, mut is_any_down) = (self.by_peer.lock(), false);
         let lanes = by_peer.range((peer, Lane::Calls)..=(peer, Lane::Streams));

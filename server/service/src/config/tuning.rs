@@ -83,8 +83,9 @@ impl DefaultGroup {
         })
     }
 
-    /// Parses `--default-group` for the id field of `Config`. A name or `none` gives the placeholder `NO_GROUP`, and is stored in
-    /// `Tuning::default_group` instead.
+    /// Parses `--default-group` for `Config::default_group`, which can hold only an id.
+    ///
+    /// A name or `none` gives the placeholder `NO_GROUP`. `Tuning::of` parses the flag a second time, and keeps those two kinds of value.
     pub(super) fn parse_id(text: &str) -> Result<u32, String> {
         match Self::parse_unless_id(text.trim())? {
             Some(_) => Ok(super::NO_GROUP.0),

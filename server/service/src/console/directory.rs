@@ -60,7 +60,7 @@ impl Directory {
             .is_some_and(|record| !is_live(record))
     }
 
-    /// Corrects the health that the nodes have reported for each group id, using the groups' records.
+    /// Corrects the health that the nodes have reported for each group id, using the groups' records. `nodes` shows which nodes are up.
     ///
     /// - A group that was deleted or replaced is left out.
     /// - A group whose voters are all down is shown without a leader, because no node is left to report on it.

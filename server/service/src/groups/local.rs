@@ -1,6 +1,11 @@
 //! The [`Backend`] of a running node, which connects the key-value services to the engine's [`Host`].
 //!
-//! Request handlers reach it through the `Gate`, to propose commands, to wait for reads, and to query the state of local replicas.
+//! Request handlers use it, through their entry point `Gate`, to propose commands, to wait for reads, and to query local replicas.
+//! The backend has four sources of information:
+//! - `host` runs the Raft groups and their state machine.
+//! - `events` tracks the leader, the term and the members of each local replica.
+//! - `records` is this node's copy of the records of the *directory*, the group that lists the cluster's nodes and groups.
+//! - `monitor` evaluates the health of this node and its peers. `verdicts()` returns its current conclusions.
 
 pub(crate) mod addresses;
 pub(crate) mod health;
@@ -44,8 +49,8 @@ use crate::access::SharedAccess;
 use crate::config::{Config, NodeSettings, Quotas};
 use crate::error::BackendError;
 
-/// The number of election timeouts for which a request waits for a leader, and for its result.
-const TIMEOUT_ELECTIONS: u32 = 5;
+/// The timeout of a request, as a number of election timeouts. It covers the wait for a leader, and for the result.
+const REQUEST_TIMEOUT_IN_ELECTIONS: u32 = 5;
 
 /// The lowest applied index at which a replica may serve a read.
 /// A group that was just removed from this node has the applied index 0. If 0 sufficed, a read would see that group as an empty store.
@@ -54,7 +59,6 @@ const FIRST_ENTRY: Index = Index(1);
 /// The [`Backend`] that serves the groups of a [`Host`].
 pub struct HostBackend {
     host: Arc<Host<KvMachine>>,
-    /// Each replica's leader, term and members, as the engine's events have reported them.
     events: Arc<EventHub>,
     /// This node's identity and addresses.
     node_info: NodeInfo,
@@ -70,9 +74,7 @@ pub struct HostBackend {
     lease_batches: Arc<Batches>,
     /// The client ports that are dedicated to single groups.
     ports: Ports,
-    /// This node's copy of the records of the directory, the group that lists the cluster's nodes and groups.
     records: Arc<LocalRecords>,
-    /// Decides on the health of this node and its peers. `verdicts()` returns its current decisions.
     monitor: Monitor,
     /// The record of slow and failed calls, for the health checks.
     pub(crate) attempts: Attempts,
@@ -92,7 +94,7 @@ impl HostBackend {
         config: &Config,
     ) -> Self {
         let election_time = config.election_timeout.max(Duration::from_secs(1));
-        let request_timeout = TIMEOUT_ELECTIONS * election_time;
+        let request_timeout = REQUEST_TIMEOUT_IN_ELECTIONS * election_time;
         let monitor = Monitor::new(Settings {
             node: node_info.node,
             election_time,
@@ -187,10 +189,10 @@ impl Backend for HostBackend {
         command: Bytes,
         timeline: Option<&Arc<Timeline>>,
     ) -> Result<ApplyOutcome, BackendError> {
-        // A nearly full disk keeps a reserve for deletions. Two checks apply as that reserve shrinks:
-        // - `lacks_room_for_group` is the store's hard limit: no space is left for any command of this group.
-        // - `declined` is an earlier decision of the health monitor. It lists groups that can commit without this node, and whose
-        //   entries are rejected to save the reserve for groups that cannot.
+        // A nearly full disk keeps a reserve of space for deletions. A proposal is refused in either of two cases:
+        // - The store has no space left for any command of this group, not even for a deletion.
+        // - The health monitor has `declined` the group, which can commit without this node. That saves the reserve for the groups
+        //   that need this node for their quorum.
         if self.host.machine().lacks_room_for_group(group)
             || self.verdicts().declined.contains(&group)
         {
@@ -218,10 +220,11 @@ impl Backend for HostBackend {
         index.map_err(|error| self.refine_unknown_group(read_error(error)))
     }
 
-    /// Checks that the local replica may be read, however stale it is. Returns the lowest applied index that such a read accepts,
-    /// which is always `FIRST_ENTRY`. The result says nothing about the replica's progress.
+    /// Checks that the local replica may serve a serializable read, however stale the replica is.
+    ///
+    /// Returns the index that the read requires to be applied. That index is always `FIRST_ENTRY`, whatever the replica's progress.
     fn check_local(&self, group: GroupId) -> Result<Index, BackendError> {
-        // A sealed replica must never serve again: its group is deleted, or has recovered from a lost quorum without it.
+        // A replica is "sealed" if its group is deleted, or has recovered from a lost quorum without it. It must never serve again.
         if self.records.is_sealed(group, self.node_info.node) {
             return Err(self.refine_unknown_group(BackendError::UnknownGroup(group)));
         }
@@ -238,6 +241,7 @@ impl Backend for HostBackend {
                 }
                 None => no_state_error(group),
             }),
+            // The replica has a state, and is either still catching up after its start, or has caught up.
             Standing::Replaying | Standing::Current => {
                 // "Fenced" is the engine's term for a node whose log or store has failed.
                 let has_storage_failed = self.host.metrics().fenced.get() != 0;
@@ -258,8 +262,8 @@ impl Backend for HostBackend {
         self.events.standing(group) == Standing::Current
     }
 
-    /// Waits until the replica has applied a read index since it started or was rebuilt, with the timeout of a read. Until then the
-    /// replica is still replaying its log.
+    /// Waits until the replica has finished its *replay*, with the timeout of a read. A replay begins when the replica starts or is
+    /// rebuilt. It ends when the replica has got a read index, and has applied its log up to that index.
     async fn catch_up(&self, group: GroupId) -> Result<(), BackendError> {
         while let Some(replay) = self.events.replay(group) {
             Box::pin(self.complete_replay(group, replay)).await?;
@@ -285,10 +289,12 @@ impl Backend for HostBackend {
     async fn lease_remaining(
         &self,
         group: GroupId,
-        needed: Index,
+        min_applied: Index,
         id: i64,
     ) -> Result<Option<Duration>, BackendError> {
-        self.remaining_at_leader(group, needed, id).await.map(Some)
+        self.remaining_at_leader(group, min_applied, id)
+            .await
+            .map(Some)
     }
 
     fn report_damage(&self, group: GroupId, what: String) {
@@ -302,13 +308,13 @@ impl Backend for HostBackend {
         self.host.shorten_log(group, 0);
     }
 
-    /// Requests a leadership transfer to a connected voter that is not in `not_to`.
-    fn hand_over(&self, group: GroupId, not_to: &BTreeSet<u64>) {
+    /// Requests a leadership transfer to a connected voter that is not in `excluded`.
+    fn hand_over(&self, group: GroupId, excluded: &BTreeSet<u64>) {
         let voters = self.voters(group);
         let connected = self.events.connected().into_iter();
         let successors = connected.filter(|node| {
             let member = u64::from(node.get());
-            voters.contains(&member) && !not_to.contains(&member)
+            voters.contains(&member) && !excluded.contains(&member)
         });
         // The choice is random, because a fixed successor might refuse each time.
         if let Some(successor) = successors.choose(&mut rand::rng()) {
@@ -335,8 +341,8 @@ impl Backend for HostBackend {
         let initial_format = self
             .events
             .format(group, |membership| membership.formats.founded_in());
-        // The command format (the version of the encoding of log entries) at a group's creation shows which release has created it.
-        // Groups have their own ids since format 2. The value 0 means "not recorded", and `None` means that there is no local replica.
+        // A command format is a version of the encoding of log entries. Only a group that was created with format 2 or later has its
+        // own id. `initial_format` is 0 if it was not recorded, and `None` if the group has no local replica.
         if initial_format.is_none_or(|format| format < 2) {
             return cluster;
         }
@@ -407,8 +413,8 @@ impl Backend for HostBackend {
         self.events.led()
     }
 
-    /// Counts the voters and the reachable members, for a comparison of the replicas' states. A witness has no state, and counts as
-    /// neither.
+    /// Counts the voters and the reachable members, for the corruption check that compares the replicas' states. A witness has no
+    /// state, and counts as neither.
     fn attendance(&self, group: GroupId) -> Option<Attendance> {
         let membership = self.events.membership(group)?;
         let connected_peers = self.events.connected();

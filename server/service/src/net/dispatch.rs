@@ -15,11 +15,14 @@
 //! status. If it cannot forward a call from an official gRPC library, it resets the call's HTTP/2 stream with `REFUSED_STREAM`.
 //! Those libraries then retry once on another connection.
 //!
-//! The dispatcher *resolves* a call: it looks up the call's group and credentials. The metrics, the routing and the handler share
-//! the result (`groups/gate/call.rs`). The lookup is repeated only if the call has had to wait, or if a peer has forwarded it.
-//!
 //! Each connection has a credit *balance*, which limits the work that no group's rate limit covers. Such work lowers the balance, and
 //! a connection is not read while its balance is negative (see [`crate::admission::address`]).
+//!
+//! A request passes through these steps:
+//! 1. `serve` accepts the connection, and runs it in a task of its own.
+//! 2. `Client::respond` translates a JSON request into gRPC.
+//! 3. `Dispatcher::dispatch` identifies the client, decides where the call is served, and starts it.
+//! 4. `ResponseFuture` awaits the response, enforces the client's deadline, and records the outcome.
 
 mod responses;
 
@@ -107,8 +110,8 @@ pub(crate) struct Dispatcher<K> {
     pub failed: Gauge,
     /// The access rules, or `None` if clients are not authenticated.
     pub access: Option<SharedAccess>,
-    /// The rules that map host names to groups (not HTTP routes). They choose one host if an old client lists several in its
-    /// `:authority`.
+    /// The rules that map host names to groups. The dispatcher needs them only for old clients that list several hosts in their
+    /// `:authority`, to choose one of those hosts.
     pub routes: Option<Routes>,
     /// Forwards calls to other nodes. If it is `None`, no call is forwarded, and no tunnel is accepted.
     pub forwarder: Option<Arc<Forwarder>>,
@@ -130,14 +133,14 @@ impl<K: DirectKvService> Dispatcher<K> {
         let (counted_call, resolved) = self.resolve_and_count(&mut request, method, &reservations);
         let timeout = convert::timeout(request.headers()).filter(|_| is_grpc_call);
         let is_node_api = matches!(method.kind, Kind::Node(_));
-        // The outcome decides how the call affects the connection's balance. A data call with a single request is paid for by its
-        // group. A request for an HTTP page costs as much as a failed call.
+        // The outcome decides how the call affects the connection's balance. A call for a group's data counts against that group's
+        // rate limit instead, unless its requests are a stream. An HTTP page gets `Failed` only because it has the same cost.
         let outcome = match is_grpc_call {
             true if method.is_data() && !method.has_request_stream() => Outcome::ChargedToGroup,
             true => Outcome::ServedWithoutGroupCharge,
             false => Outcome::Failed,
         };
-        // `REFUSED_STREAM` makes the client's library retry such a call on another connection.
+        // A call is retryable if its client's library repeats it on another connection after `REFUSED_STREAM`.
         let is_retryable =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
         // A lock or election call that has started must not be retried, because it may already have joined the wait queue.
@@ -233,8 +236,11 @@ impl<K: DirectKvService> Dispatcher<K> {
         }
     }
 
-    /// Resolves a call's group and credentials. Counts the call for the node, and for its group if the group is on this node.
-    /// Returns the handle that counts the call, and the resolved group and credentials.
+    /// Looks up ("resolves") a call's group and credentials. Counts the call for the node, and for its group if the group is on this
+    /// node. Returns the handle that counts the call, and the result of the lookup.
+    ///
+    /// The metrics, the routing and the handler share that result (`groups/gate/call.rs`). The lookup is repeated only if the call has
+    /// had to wait, or if a peer has forwarded it.
     fn resolve_and_count(
         &self,
         request: &mut Request<Incoming>,
@@ -253,7 +259,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         (self.metrics.begin_for(path, group), resolved)
     }
 
-    /// Attaches to a request its client's identity and address, the group of its port, and its authority.
+    /// Attaches to a request its client's identity and address, the group of its port, and its host name (`:authority`).
     fn identify(
         &self,
         request: &mut Request<Incoming>,
@@ -263,7 +269,7 @@ impl<K: DirectKvService> Dispatcher<K> {
     ) -> Result<(), Status> {
         let identified = client.principal.identify(request);
         if identified.is_err() || method.kind != Kind::Keys {
-            request.extensions_mut().insert(from); // for the audit
+            request.extensions_mut().insert(from); // for the audit log
         }
         identified.inspect_err(|_| audit_refusal(request.uri().path(), request.extensions()))?;
         if let Some(group) = client.group {
@@ -287,6 +293,7 @@ impl<K: DirectKvService> Dispatcher<K> {
             return Target::Local;
         };
         if client.is_tunnel {
+            // `admit` returns a group if the call must end as soon as that group's local replica stalls.
             return match forwarder.admit(request, method) {
                 Ok(None) => Target::Local,
                 Ok(Some(group)) => Target::LocalForPeer(Arc::clone(forwarder), group),
@@ -456,6 +463,7 @@ impl<K: DirectKvService> Client<K> {
             }));
         }
         let version = request.version();
+        // `None`: the request is not for the JSON gateway. `Some(Ok)`: its gateway endpoint. `Some(Err)`: the request is refused.
         let endpoint = if self.protocols.excludes(&request) {
             Some(Err(Status::not_found("Not Found")))
         } else {
@@ -518,14 +526,14 @@ pub(super) fn tunnel_builder() -> Builder<TokioExecutor> {
 enum Closing {
     /// The client may no longer use the connection, for this reason.
     AccessLost(&'static str),
-    /// The monitor of the connection's usage has given up on it, for example because it is idle.
+    /// `ConnectionUsage::monitor` has found a reason, such as idleness.
     ByMonitor(CloseReason),
     NodeStopping,
 }
 
 /// Accepts connections until `shutdown` completes, and returns when all of them have ended.
 pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
-    mut port: Listener,
+    mut listener: Listener,
     dispatcher: Dispatcher<K>,
     shutdown: impl Future<Output = ()>,
 ) {
@@ -542,11 +550,12 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
         let (mut connection, slot) = tokio::select! {
             () = &mut shutdown => break,
             Some(_) = clients.join_next() => continue,
-            (connection, slot) = port.next() => (connection, Some(slot)),
+            (connection, slot) = listener.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        // These two futures complete when the connection must be closed. `close_signal`, below, combines them with others.
-        let certificate_invalid = port.certificate_invalid(&connection);
+        // Five futures each complete when the connection must be closed: `certificate_invalid`, `port_closed`, `access_lost`,
+        // `revocation` and `monitor`. `close_signal`, below, combines them with the node's shutdown.
+        let certificate_invalid = listener.certificate_invalid(&connection);
         let port_closed = Box::pin(connection.options.closed());
         let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
         let batches = Arc::<Batches>::default();
@@ -593,7 +602,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             Box::pin(access_lost),
             Box::pin(monitor),
         );
-        // `when_woken` polls these rare events only when one of them has fired.
+        // `when_woken` polls these futures only after one of them has been woken, not on each poll of the connection.
         let close_signal = when_woken(async move {
             tokio::select! {
                 () = certificate_invalid => Closing::AccessLost("its certificate has expired, or is revoked"),
@@ -630,7 +639,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
         // On each poll, `cork` flushes the buffered writes, and `batches` admits the next batch of frames.
         clients.spawn(cork.drive(batches.drive(serving)));
     }
-    drop((port, tunnels));
+    drop((listener, tunnels));
     drop(stopping);
     stop.send_replace(());
     while clients.join_next().await.is_some() {}

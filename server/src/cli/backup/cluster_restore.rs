@@ -55,7 +55,7 @@ pub(in crate::cli) async fn restore(args: RestoreClusterArgs) -> Result<(), Fail
         "directory {directory_id} has {}{last_heartbeat}",
         groups(total)
     ));
-    // `reading` prints the progress while it waits for the next group.
+    // `reading` awaits the next group's outcome, and meanwhile prints the number of bytes read.
     while let Some((group, outcome)) = source.reading(outcomes.next()).await {
         let title = group_title(group);
         // `choice` describes the revision and time that were selected for the group.

@@ -78,7 +78,7 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
 /// Describes one timeline of a group, as JSON and as text. `timeline_objects` must not be empty.
 fn describe(source: &Source, group: &GroupRecord, timeline_objects: &[Listed]) -> (Value, String) {
     let directory_id = source.directory();
-    // A group is dropped if the directory was rolled back to a state that has no record of the group.
+    // A group is "dropped" if a rollback has returned the directory to a state without the group's record.
     let is_dropped = source.tenants.is_dropped(group);
     // An object's name holds its timeline and its revision.
     let newest = timeline_objects[timeline_objects.len() - 1].name;

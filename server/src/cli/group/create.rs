@@ -1,6 +1,8 @@
 //! Runs `group create`. A new group's nodes are chosen either by the operator ("by hand") or by the planner.
 //!
 //! The planner is part of the directory, which is the cluster's metadata group. Without a directory, all groups are placed by hand.
+//!
+//! The *policy* flags, such as `--quota` and `--voters`, give settings that the directory stores. They therefore need a directory.
 
 use std::collections::BTreeSet;
 
@@ -60,11 +62,11 @@ pub(super) async fn create(args: CreateArgs, flags: CreateFlags) -> Result<(), F
     let directory = match flags.zones {
         // `--zones` needs a directory.
         Some(_) => Some(Directory::connect("create", &options).await?),
-        // Groups that are placed by hand and have no policy need no directory. `if_any` returns `None` after any failure.
+        // The directory is optional if all groups are placed by hand, without policy flags. `if_any` returns `None` after any failure.
         None if flags.policy.is_empty() && requested.iter().all(is_placed_by_hand) => {
             Directory::if_any("create", &options).await
         }
-        // A policy flag, such as `--quota`, needs a directory. Without such a flag, a cluster that has no directory gives `None`.
+        // A cluster without a directory gives an error if there is a policy flag, and otherwise `None`.
         None => {
             flags
                 .policy

@@ -1,16 +1,19 @@
-//! Decides whether a node is ready: it can serve clients, has caught up since its start, and has recovered from any lost disk.
-//! The node's periodic health evaluation (`Health::step`) calls it, and `/readyz` shows the result.
+//! Decides whether a node is ready. The node's periodic health evaluation (`Health::step`) calls it, and `/readyz` shows the result.
 //!
 //! A rolling update or a drain stops the next node as soon as this node is ready. If this node were still behind, its groups would
 //! take no writes until it had caught up. Time alone therefore never makes a node ready.
 //!
-//! A machine can have a fixed number, its *seat*. A new disk in that seat gets a new node id. After a disk is lost, its groups lack
-//! a voter until they have replaced the former id. The seat is then *healed*, and only then is the node ready.
-//! `docs/internals/cluster.md#seats` lists all cases in which a seat waits.
+//! A node is ready if all of these conditions hold. `Readiness::step` reports the first one that fails.
+//! 1. The node is usable: it is not failed, stuck or isolated.
+//! 2. Its *seat* is *healed*, if it has a seat. A seat is a machine's fixed number, under which each new disk gets a new node id.
+//!    After a lost disk, the seat is healed once its groups have replaced the former id (`docs/internals/cluster.md#seats`).
+//! 3. No replica is *withdrawn*: barred from serving although it has data, for example because its disk was rolled back.
+//! 4. Its copy of the records of the *directory* (the cluster's metadata group) does not conflict with its peers' copies.
+//! 5. Its replicas have caught up since its start.
+//! 6. It has proved that it still has the disk that its peers know. Either the node is *enrolled*: the directory has recorded it with
+//!    its disk. Or each replica is *admitted*: the group's leader has confirmed it as a member.
 //!
-//! A node must also prove that it has not lost the disk with which its peers know it. There are two such proofs:
-//! - The node is *enrolled*: the cluster's directory (its metadata group) has recorded the node with its disk.
-//! - Without a directory, the leader of each group *admits* the local replica, which confirms it as a member.
+//! A replica announces its admission with the event `member_ready`, on which external controllers wait.
 
 use std::fmt;
 use std::time::Duration;
@@ -36,8 +39,8 @@ pub enum Unready {
     Unusable(&'static str),
     /// The cluster has not yet repaired the loss of this seat's disk.
     Unhealed(Unhealed),
-    /// Some replicas have their data, but must not serve. The fields are the most serious reason, the first group with that reason,
-    /// and the number of such groups.
+    /// Some replicas are withdrawn. The fields are the most serious reason, the first group with that reason, and the number of such
+    /// groups.
     Withdrawn(Withdrawal, GroupId, usize),
     /// Peers have a divergent history of the directory's records.
     ConflictingRecords,
@@ -50,7 +53,7 @@ pub enum Unready {
 /// The state that the readiness check keeps between its steps.
 #[derive(Debug, Default)]
 pub(super) struct Readiness {
-    /// The time at which the node had started all its services.
+    /// The time at which the node had started all its services. All times are on the clock of `StepContext::now`.
     started_at: Option<Duration>,
     /// The replicas that existed at startup, and have not caught up yet.
     not_caught_up: Vec<GroupId>,
@@ -104,8 +107,8 @@ impl Readiness {
     fn check_seat(&mut self, context: StepContext) -> Result<(), Unhealed> {
         if !self.is_healed {
             context.observed.lookups.check_seat()?;
-            // The result is final only if the directory's leader has confirmed the local records. An old disk has old records,
-            // which lack the node ids that the seat has had since.
+            // The check has used this node's copy of the records. On an old disk, that copy lacks the seat's later node ids. The
+            // result is therefore final only if the directory's leader has just confirmed the copy.
             self.is_healed = context.observed.enrolment == Enrolment::Confirmed;
         }
         Ok(())
@@ -113,8 +116,10 @@ impl Readiness {
 
     /// Updates the list of replicas that have not caught up since startup.
     ///
-    /// The node stops waiting for replicas that cannot catch up, once its grace time has passed and it can serve other groups.
-    /// Otherwise one group without a quorum, or disks that are all full, would keep all nodes from serving their other clients.
+    /// The list is cleared early if `STARTUP_GRACE_TIME` has passed, none of its replicas can catch up, and the node can serve other
+    /// groups. Otherwise one group without a quorum, or disks that are all full, would keep all nodes from serving their other clients.
+    ///
+    /// The replicas must have been unable to catch up for `settling_time` (a few election timeouts), so one election does not end the wait.
     fn track_startup(&mut self, context: StepContext, verdicts: &Verdicts) {
         let lookups = context.observed.lookups;
         if self.started_at.is_none() && context.observed.has_started {
@@ -148,14 +153,17 @@ impl Readiness {
 
     /// Returns a group whose leader must admit the local replica before this node is ready.
     ///
-    /// While no replica of this node is admitted, every waiting replica blocks readiness. Afterwards, a replica blocks it only if it
-    /// has not sent the event `member_ready` (`Admission::Withheld`), and only during startup or after a long wait. A newly created
-    /// group therefore does not take a serving node out of its load balancer.
+    /// An unadmitted replica blocks readiness in either of two cases:
+    /// - No replica of this node is admitted yet.
+    /// - The replica still withholds its event `member_ready`, and either the node is starting or the admission is overdue.
+    ///
+    /// A newly created group therefore does not take a serving node out of its load balancer.
     fn group_awaiting_admission(&self, context: StepContext) -> Option<GroupId> {
         if context.observed.enrolment != Enrolment::None {
             // The enrolment proves that the node has the disk that its peers know.
             return None;
         }
+        // `unsettled` describes the replicas that are not in normal service.
         let unsettled = &context.observed.unsettled;
         let blocking = unsettled.unadmitted.iter().find(|(group, admission)| {
             let is_overdue = self.unadmitted.age(context.now, **group) > 2 * FIRST_CONTACT_TIMEOUT;
@@ -193,7 +201,8 @@ fn must_catch_up(replica: Replica) -> bool {
     }
 }
 
-/// Whether the node can forward calls, or has a replica in service.
+/// Whether the node can serve some group. An enrolled node in contact with the directory's leader can, because it forwards calls.
+/// Any other node needs a replica that has caught up, and whose leader it reaches.
 fn can_serve(context: StepContext, verdicts: &Verdicts) -> bool {
     let serves = |group| {
         let replica = context.observed.lookups.replica(group);
@@ -206,7 +215,7 @@ fn can_serve(context: StepContext, verdicts: &Verdicts) -> bool {
         || context.observed.lookups.groups().into_iter().any(serves)
 }
 
-/// Returns the most serious reason for which replicas are withdrawn (have their data, but must not serve), if any are.
+/// Returns the most serious reason for which replicas are withdrawn, if any are.
 fn worst_withdrawal(context: StepContext) -> Option<Unready> {
     let withdrawn = &context.observed.unsettled.withdrawn;
     // The variants of `Withdrawal` are ordered with the most serious first.

@@ -31,8 +31,9 @@ impl EventHub {
         node_state.left.contains_key(&group) && !node_state.groups.contains_key(&group)
     }
 
-    /// Whether this node has ever left the group, and other members remained the last time it did. Unlike with [`Self::is_elsewhere`],
-    /// the result stays true after the node has joined again.
+    /// Whether this node has left the group at some time, while the group continued on other nodes. Only the latest departure counts.
+    ///
+    /// Unlike with [`Self::is_elsewhere`], the result stays true after the node has joined again.
     pub(crate) fn has_left(&self, group: GroupId) -> bool {
         self.node_state.lock().left.contains_key(&group)
     }

@@ -14,7 +14,7 @@ use multiraft_server_cluster::{Catalog, address};
 
 use super::{Forwarder, Members};
 
-/// How long the list of the members of all groups stays cached. Building it visits every group.
+/// How long the result of `members_of_unserved_groups` stays cached. Building that list visits every group.
 const MEMBER_CACHE_TTL: Duration = Duration::from_secs(1);
 
 impl Forwarder {
@@ -33,9 +33,9 @@ impl Forwarder {
                 .filter_map(with_address)
                 .collect(),
             (None, Some(id)) => self.replicas().other_data_members(id),
-            // A group's name is part of its data. An unknown name may thus belong to any local replica without data, such as a
-            // witness (a member that only votes). The members of all local groups are therefore tried.
-            (None, None) => self.members_of_all_groups(),
+            // A group's name is stored with its data. An unknown name may thus belong to any group whose data this node lacks, so
+            // the members of all such groups are tried.
+            (None, None) => self.members_of_unserved_groups(),
         };
         let facts_about = |node: NodeId, address: &PeerAddress| {
             let gate = &self.node.gate;
@@ -46,7 +46,8 @@ impl Forwarder {
             // A node's "wish" is the state that the operator has requested for it.
             let is_in_maintenance =
                 node_record.is_some_and(|peer| peer.wish() == Wish::Maintenance);
-            // Near members are preferred: those in this node's zone (failure domain), or, without records, those that are connected.
+            // A member is near if it is in this node's zone (failure domain). If the member or the group has no record, a Raft
+            // connection to the member counts instead.
             let is_near = match node_record {
                 Some(peer) if record.is_some() => peer.zone == gate.settings().zone,
                 _ => self.replicas().connected().contains(&node),
@@ -63,8 +64,9 @@ impl Forwarder {
         members
     }
 
-    /// Returns the other nodes that store the data of any local group.
-    fn members_of_all_groups(&self) -> Members {
+    /// Returns the nodes that store the data of the groups that this node knows but cannot serve. This node has left such a group, or
+    /// its replica is a witness (a voter without data), has no state, or is still catching up.
+    fn members_of_unserved_groups(&self) -> Members {
         let mut cache = self.members_of_all_groups.lock();
         cache.take_if(|(listed_at, _)| listed_at.elapsed() > MEMBER_CACHE_TTL);
         let (_, members) = cache.get_or_insert_with(|| {

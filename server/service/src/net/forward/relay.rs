@@ -1,10 +1,13 @@
 //! Relays the request and response bodies of a call that this node forwards to a member of the call's group.
 //!
-//! Forwarded calls share a *tunnel*, which is an HTTP/2 connection between two nodes. Its connection-level flow-control window
-//! is too large to be exhausted. That window therefore does not limit memory, and each call has its own limit instead:
+//! The forwarder wraps the request body in an `Upload`, and offers it to one member after another. It then passes the response of
+//! the accepting member to `relay`.
+//!
+//! Forwarded calls share a *tunnel*, which is an HTTP/2 connection between two nodes. The flow-control window of the whole tunnel
+//! is too large to limit memory, so each call is limited separately:
 //! - A unary request is buffered within the client's memory budget.
-//! - A response is relayed frame by frame, as fast as its client reads. The bytes that the call's flow-control window lets this
-//!   node buffer are reserved in the memory budget of the call's group.
+//! - A response is relayed frame by frame, as fast as its client reads. The member may send ahead, up to the call's own flow-control
+//!   window. This node reserves the memory for those bytes in the budget of the call's group.
 
 use std::future::ready;
 use std::sync::{Arc, OnceLock};
@@ -59,9 +62,12 @@ impl UploadError {
         Body::new(StreamBody::new(frames))
     }
 
-    /// Returns the recorded error if there is one, and otherwise `other`.
-    pub fn recorded_or(&self, other: impl Into<Status>) -> Status {
-        self.recorded.get().cloned().unwrap_or_else(|| other.into())
+    /// Returns the recorded error if there is one, and otherwise `fallback`.
+    pub fn recorded_or(&self, fallback: impl Into<Status>) -> Status {
+        self.recorded
+            .get()
+            .cloned()
+            .unwrap_or_else(|| fallback.into())
     }
 }
 
@@ -85,7 +91,7 @@ impl Upload {
         upload_error: &UploadError,
     ) -> Result<Self, Status> {
         Ok(match method.shape {
-            // `Responses` is a call in which only the server streams, and `Upload` one in which only the client does.
+            // With `Shape::Responses` only the server streams. With `Shape::Upload` only the client streams.
             Shape::Unary | Shape::Responses => {
                 Self::Message(request_body::read_message(body, call).await?)
             }
@@ -169,8 +175,9 @@ pub(super) async fn relay(
         ));
         ReceiverStream::new(receiver).left_stream()
     } else {
-        let first = frames.next().await.transpose()?;
-        let bytes = first
+        // A unary response: its first frame shows how much memory to reserve.
+        let first_frame = frames.next().await.transpose()?;
+        let bytes = first_frame
             .as_ref()
             .and_then(Frame::data_ref)
             .map_or(0, |data| max_buffered_bytes(data, protocol));
@@ -181,9 +188,12 @@ pub(super) async fn relay(
             Err(_) => return Err(response_too_large()),
         };
         if let Some(reservation) = reservation {
+            // The reservation travels with the response.
             head.extensions.insert(reservation);
         }
-        stream::iter(first.map(Ok)).chain(frames).right_stream()
+        stream::iter(first_frame.map(Ok))
+            .chain(frames)
+            .right_stream()
     };
     // gRPC reports an error in the trailers. An HTTP page has none, so its body is aborted.
     let frames = frames.map(move |frame| match frame {
@@ -201,23 +211,24 @@ pub(super) async fn relay(
     ))
 }
 
-/// Returns the maximum number of bytes that this node buffers of a unary response. `first` is the data of its first frame.
-fn max_buffered_bytes(first: &[u8], protocol: Protocol) -> usize {
+/// Returns the maximum number of bytes that this node buffers of a unary response. `first_data` is the data of its first frame.
+fn max_buffered_bytes(first_data: &[u8], protocol: Protocol) -> usize {
     // The buffered bytes are bounded by twice the flow-control window of a call.
     let window_bytes = 2 * CALL_WINDOW_BYTES as usize;
     // A gRPC message starts with a compression flag and its length.
-    let message_bytes = match first.first_chunk::<PREFIX_BYTES>() {
+    let message_bytes = match first_data.first_chunk::<PREFIX_BYTES>() {
         Some(&[_, length @ ..]) => u32::from_be_bytes(length) as usize,
         None => window_bytes,
     };
     match protocol {
         Protocol::OfficialGrpc | Protocol::OtherGrpc => message_bytes.min(window_bytes),
         Protocol::Json => message_bytes, // the gateway translates whole messages
-        Protocol::HttpPage => first.len(), // plain HTTP has no length prefix
+        Protocol::HttpPage => first_data.len(), // plain HTTP has no length prefix
     }
 }
 
-/// Reserves `bytes` in the group's response budget, and waits for capacity as a local read would.
+/// Reserves `bytes` in the group's response budget, and waits for capacity as a local read would. Returns `Ok(None)` for a response
+/// that is too small to be counted.
 async fn reserve_response(
     admission: &Admission,
     group: GroupId,
@@ -228,11 +239,10 @@ async fn reserve_response(
     if let Ok(reservation) = budget.hold(group, bytes) {
         return Ok(reservation);
     }
-    let reservation = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
-    let mut reservation = Box::pin(reservation)
-        .await
-        .map_err(|_| BackendError::Busy)??;
-    // `add` returns whether the budget can hold the response. `end` returns the finished reservation.
+    let waiting = tokio::time::timeout(admission.limits.timeout, budget.wait_for(group, bytes));
+    let mut reservation = Box::pin(waiting).await.map_err(|_| BackendError::Busy)??;
+    // The wait has set memory aside for a response that is still empty. `add` enters the response's size, and returns false if the
+    // budget cannot hold that size. `end` returns the finished reservation.
     if reservation.add(bytes) {
         Ok(reservation.end())
     } else {
@@ -268,6 +278,6 @@ async fn relay_stream(
         };
         drop(client.send(frame).await);
     };
-    drop(frames);
+    drop(frames); // ends the member's stream before the wait for the client
     drop(client.send(Err(final_status)).await);
 }

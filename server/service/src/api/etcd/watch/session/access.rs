@@ -61,7 +61,7 @@ impl<B: Backend> Session<B> {
 
     /// Ends a stream with unchecked watchers once the group has enabled authentication. The client must then watch again.
     ///
-    /// Otherwise:
+    /// This prevents the following leak:
     /// 1. a replica is paused during `auth enable`;
     /// 2. it accepts a watcher without credentials before it catches up;
     /// 3. that watcher receives all later secrets.
