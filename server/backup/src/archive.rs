@@ -1,4 +1,4 @@
-//! Reads and writes the backup objects of one cluster, which are all in one folder of the bucket.
+//! Reads and writes the backup objects of one cluster, which are all in one folder of the bucket (the object storage).
 //!
 //! The folder holds two kinds of backups:
 //! - Each group has full copies (*bases*), and incremental uploads (*slices*) that continue a base.
@@ -73,14 +73,14 @@ impl Archive {
     /// uploaded are omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
-        // A detached part consists of slices that continue no listed base. The header of its last slice tells whether that base was
-        // lost or never uploaded.
+        // `parts` splits the listing into runs of objects. A run is *detached* if its slices continue no listed base. The header of its
+        // last slice tells whether that base was lost or never uploaded.
         for (is_detached, part) in parts(&objects) {
             if is_detached {
                 match self.header(&part[part.len() - 1]) {
                     // The base was still uploading when the slice was written, so its absence is no damage. The slices are omitted.
                     Ok(header) if header.lacks_base => continue,
-                    // A transient error fails the listing.
+                    // `is_unreadable` means a permanent error. A transient error fails the listing.
                     Err(error) if !error.is_unreadable() => return Err(error),
                     // The base is lost, or the header is permanently unreadable. The slices stay in the listing.
                     Ok(_) | Err(_) => {}
@@ -173,14 +173,14 @@ impl Archive {
 
     /// Returns the last readable copy of the records: its index in `copies`, and its content.
     ///
-    /// The search goes backwards, and skips missing and damaged copies. A copy with an unknown key or format is skipped too, because
-    /// one flipped bit can cause that error. Two such copies in a row end the search: this reader then really lacks the key, or does
-    /// not support the format.
+    /// The search goes backwards, and skips missing and damaged copies. It also skips an *unsupported* copy, one with an unknown
+    /// encryption key or format, because one flipped bit can cause that error. Two unsupported copies in a row end the search: this
+    /// process then really lacks the key, or cannot read the format.
     pub fn last_records(&self, copies: &[Listed<RecordsName>]) -> Result<(usize, Records), Error> {
         let (mut first_error, mut unsupported_in_a_row) = (None, 0);
-        for (at, copy) in copies.iter().enumerate().rev() {
+        for (index, copy) in copies.iter().enumerate().rev() {
             match self.message(copy) {
-                Ok(records) => return Ok((at, records)),
+                Ok(records) => return Ok((index, records)),
                 // The error is transient, so this copy may still be readable.
                 Err(error) if !error.is_unreadable() => return Err(error),
                 Err(error) => {

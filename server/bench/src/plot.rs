@@ -30,8 +30,10 @@ pub(super) fn text(sweep: &Sweep) -> String {
 
 /// Returns a legend that lists the curves by their last value, highest first. The legend is empty if there is only one curve.
 fn legend(sweep: &Sweep, figure: impl Fn(&AppendReport) -> f64) -> String {
-    let groups = sweep.groups().into_iter();
-    let last_values = groups.filter_map(|groups| Some((figure(sweep.row(groups).last()?), groups)));
+    // `row` returns the cells with one number of groups, which form one curve.
+    let group_counts = sweep.groups().into_iter();
+    let last_values =
+        group_counts.filter_map(|groups| Some((figure(sweep.row(groups).last()?), groups)));
     let mut last_values: Vec<(f64, u32)> = last_values.collect();
     last_values.sort_by(|a, b| b.0.total_cmp(&a.0));
     let names: Vec<String> = last_values
@@ -135,6 +137,7 @@ pub(super) fn over_powers_of_two(curves: &[Vec<(f64, f64)>]) -> String {
     for shape in &shapes {
         drawn = drawn.lineplot(shape);
     }
+    // `textplots` renders the axes and the curves only on these two calls.
     drawn.axis();
     drawn.figures();
     drawn.to_string()

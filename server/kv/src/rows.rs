@@ -1,7 +1,8 @@
 //! The format in which a group's state is stored, as rows of a sorted key-value store.
 //!
-//! There are two main kinds of rows. A row of `revisions` holds one *change*: a put or a deletion of a key. The rows of `settings` hold
-//! the other replicated state, such as leases and users. The first byte of a row's key says what the row holds:
+//! The rows form two main tables. A row of `revisions` holds one *change*: a put or a deletion of a key. The rows of `settings` hold
+//! the other replicated state, such as leases and users. The first byte of a row's key says what the row holds. In the following
+//! layout, commas separate the fields, and a bare number is one constant byte:
 //!
 //! ```text
 //! key (big endian: sorted)    value (little endian)
@@ -98,8 +99,8 @@ impl GroupState {
 
     /// Whether `last`, the revision of the newest stored change, is consistent with this state.
     ///
-    /// `last` must be the state's revision, because compaction never removes the newest change. Two states have no change at their
-    /// revision:
+    /// `last` must be the state's revision, because compaction never removes the newest change. There are two exceptions, which have no
+    /// change at their revision:
     /// - The state of a group that was never written. Its revision is `FIRST_REVISION`.
     /// - A state imported from an etcd backup whose revision `etcdutl` has raised. The raised revision is marked as compacted.
     pub fn matches_last_change(self, last: Option<Revision>) -> bool {
@@ -140,8 +141,7 @@ pub(crate) struct Summary {
     pub changes: u64,
     /// The size of the stored changes, in bytes.
     pub bytes: u64,
-    /// How far the *sweep* has come, which deletes the changes that a compaction has made obsolete. This is the latest compacted
-    /// revision whose obsolete changes are all deleted.
+    /// The latest compacted revision whose obsolete changes are all deleted. That deletion, the *sweep*, runs after the compaction.
     pub swept_revision: i64,
 }
 

@@ -1,9 +1,9 @@
 //! Rates the free space of disks, and moves replicas off nearly full disks (*relief*). `Planner::round` runs the relief.
 //!
 //! A disk's *fill* is its used fraction. It is compared with the other disks of its *cell*, a set of nodes that share groups.
-//! - Up to a fill of 75 %, a disk takes replicas for load balancing. The limit is 90 % if no disk of the cell is emptier.
-//! - Above 80 %, a disk's largest groups move to emptier disks. A group of unknown size moves only off a completely full disk.
-//! - Above 90 %, a disk takes a replica only for a new group or a missing voter, and only if no other disk can.
+//! - Up to 75 % (`BALANCE_FILL`), a disk takes replicas for load balancing. The limit is 90 % if no disk of the cell is emptier.
+//! - Above 80 % (`RELIEF_FILL`), a disk's largest groups move to emptier disks.
+//! - Above 90 % (`MAX_FILL`), a disk takes a replica only for a new group or a missing voter, and only if no other disk can.
 //!
 //! The exception is a disk that other programs have filled, such as one disk that all nodes of a cell share. Moving replicas cannot
 //! free such a disk, so it still takes replicas above 90 % if no disk is emptier.
@@ -132,8 +132,8 @@ impl Planner {
         }
     }
 
-    /// Returns the node that should take this group. Returns `None` if `from` needs no more relief, if the group's leader may
-    /// send no further snapshot, or if no node fits.
+    /// Returns the node that should take the replica of group `id`. Returns `None` if `from` needs no more relief, if the
+    /// group's leader may send no further snapshot, or if no node fits.
     fn relief_target(&self, id: u32, from: u32, nodes: &[u32]) -> Option<u32> {
         let (group, host) = (&self.groups[&id].group, &self.hosts[&from]);
         let bytes = i128::from(group.bytes);
@@ -142,8 +142,8 @@ impl Planner {
             return None;
         }
         let source_fill_after_move = host.fill(-host.leaving_bytes - bytes);
-        // The target may become as full as the source will be, or reach `RELIEF_FILL` if that is more. It must not exceed `MAX_FILL`,
-        // and must end up clearly emptier than the source is now.
+        // The target may become as full as the source will be, within the range from `RELIEF_FILL` to `MAX_FILL`. It must also end up
+        // clearly emptier than the source is now. For example, if the source goes from 95 % to 85 %, the target may reach 85 %.
         let max_target_fill = source_fill_after_move
             .clamp(RELIEF_FILL, MAX_FILL)
             .min(source_fill - CLEARLY_EMPTIER);

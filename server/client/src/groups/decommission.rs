@@ -1,8 +1,9 @@
-//! Decommissions a node: removes it, as the "leaving" node, from all Raft groups of which it is a member.
+//! Decommissions a node, the *leaving* node: removes it from all Raft groups of which it is a member.
 //!
-//! The operator may delete the node's data next, so the result says whether a group may have been missed.
-//!
-//! A `Survey` has a client and a status for each node that has responded, and lists the other nodes as `silent`.
+//! 1. The endpoints, and all peers that can be reached from them, report their groups. A `Survey` collects a client and a status for
+//!    each node that responds, and lists the other nodes as `silent`.
+//! 2. For each group of the leaving node, one replica is asked to remove that node.
+//! 3. The result says whether a group may have been missed, because the operator may delete the node's data next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,15 +32,16 @@ pub async fn decommission(
     mut on_removed: impl FnMut(u32, RemoveMemberResponse),
 ) -> Result<Decommissioned, Error> {
     let mut survey = Survey::of(options).await?;
-    let is_among_endpoints = survey.statuses.iter().any(|status| status.node_id == node);
+    let is_leaving_node_an_endpoint = survey.statuses.iter().any(|status| status.node_id == node);
     ask_peers(&mut survey, node, options).await;
     let (mut removed, mut remaining_groups) = (0, 0);
     for (group_id, (index, replica)) in replicas_to_ask(node, &survey.statuses) {
-        // A replica on the leaving node is chosen only if no other member has reported the group. The removal would then wait a minute
-        // for a quorum, and fail. It is attempted anyway if the operator has given the leaving node as an endpoint.
+        // `replicas_to_ask` picks the leaving node's own replica only if no other member has reported the group. Such a group is skipped,
+        // because the removal would wait a minute for a quorum and then fail. The operator forces the attempt by giving the leaving
+        // node as an endpoint.
         let are_other_members_silent =
             survey.statuses[index].node_id == node && replica.members.len() > 1;
-        if are_other_members_silent && !is_among_endpoints {
+        if are_other_members_silent && !is_leaving_node_an_endpoint {
             remaining_groups += 1;
             continue;
         }
@@ -65,7 +67,7 @@ pub async fn decommission(
 
 /// Adds the status of the responding nodes' peers to `survey`, then that of their peers, and so on.
 ///
-/// A peer whose status cannot be fetched is added to `survey.silent`, unless that peer is the leaving node and is down.
+/// If `survey.silent` is empty, it receives the peers whose status cannot be fetched. A leaving node that is down is left out.
 #[doc(hidden)]
 pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
     let mut tried: BTreeSet<String> = survey.silent.iter().cloned().collect();
@@ -90,12 +92,12 @@ pub async fn ask_peers(survey: &mut Survey, leaving: u32, options: &Options) {
             Err(_) => {}
         }
     }
-    // `silent` so far lists only endpoints, by address. One silent endpoint already makes the command fail. The missing peers are then
-    // not added, because one of them may be the node at that endpoint, which would be listed twice.
+    // A silent endpoint already makes the command fail, so the missing peers need not be added. Adding them could list one node twice:
+    // by its address as an endpoint, and by its id as a peer.
     if !survey.silent.is_empty() {
         return;
     }
-    // The leaving node may be down without counting as silent. It does count if its address was rejected, because it may be running.
+    // The leaving node is allowed to be down. It counts as silent only if its address was rejected, because it may then be running.
     let missing = unsurveyed_peers(&survey.statuses)
         .filter(|peer| peer.node_id != leaving || refused_peers.contains(&leaving));
     let missing: BTreeSet<u32> = missing.map(|peer| peer.node_id).collect();

@@ -22,7 +22,8 @@ impl Invitation {
     /// Returns a new random node id for this invitation.
     pub fn draw(self) -> u32 {
         // The lowest bit is 1 for a voter, and 0 for a learner.
-        rand::random_range(IDS) & !1 | u32::from(self == Self::Voter)
+        let even_id = rand::random_range(IDS) & !1;
+        even_id | u32::from(self == Self::Voter)
     }
 
     /// Returns the invitation that a node id encodes, or `None` for an ordinary id.

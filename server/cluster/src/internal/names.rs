@@ -2,6 +2,8 @@
 //!
 //! The directory (the cluster's metadata group) keeps a record of each group. The `Catalog` is a node's copy of these records.
 //! The directory assigns the ids from `FIRST_GROUP_ID` on. Lower ids belong to groups that an operator has bootstrapped by hand.
+//!
+//! An *outcast* is a former member that was left out when its group was recovered from a lost quorum.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::GroupRecord;
@@ -18,17 +20,19 @@ pub fn record_of(catalog: &Catalog, group: GroupId, node: NodeId) -> Option<&Gro
     })
 }
 
-/// Whether the replica on `node` must not serve. This applies to the replicas of a deleted group, and to *outcasts*: members that
-/// were left out when their group was recovered from a lost quorum.
+/// Whether the replica on `node` must not serve. There are three cases:
+/// 1. The group is deleted.
+/// 2. The record lists the node as an outcast.
+/// 3. The node may be an outcast that is no longer listed: the group was recovered, the node is not a member, and the node is *retired*
+///    (permanently removed from the cluster).
 ///
-/// A retired (permanently removed) node also counts as an outcast of each recovered group whose record does not list it as a member.
-/// The list of outcasts is not enough for such a node, because a recovery of the directory retires its lost nodes and takes them off
-/// all those lists. Being the target of an unfinished replica move does not count as membership here.
+/// Case 3 is needed because a recovery of the directory itself retires the lost nodes, and removes them from every list of outcasts.
 pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
     let me = node.get();
     record_of(catalog, group, node).is_some_and(|record| {
         // The epoch rises with each quorum recovery, and is 0 for a group that was never recovered.
         let was_recovered = record.epoch > 0;
+        // `nodes` are the voters, and `other_members` the learners and witnesses. The target of an unfinished replica move is neither.
         let is_member = record.nodes.contains(&me) || record.other_members.contains(&me);
         !is_live(record)
             || record.outcasts.contains(&me)
@@ -38,13 +42,16 @@ pub fn is_stopped(catalog: &Catalog, group: GroupId, node: NodeId) -> bool {
 
 /// Returns the groups that `name` can refer to on `node`. `local` lists the node's replicas that have this name in their own Raft logs.
 ///
-/// A local replica qualifies if its record has the name too, or if it has no record. If none qualifies, the result is the recorded
-/// groups with this name. There can be several only if they were bootstrapped by hand.
+/// The result is the replicas in `local` that meet one of these conditions:
+/// - The replica's record has this name too.
+/// - The replica has no record, and was bootstrapped by hand.
+/// - The replica has no record, and no recorded group has this name.
+///
+/// If there is no such replica, the result is the recorded groups with this name. Only groups bootstrapped by hand can share a name.
 pub fn named(catalog: &Catalog, name: &str, node: NodeId, mut local: Vec<GroupId>) -> Vec<GroupId> {
     let recorded = catalog.named(name);
     local.retain(|group| {
-        // A replica without a record always counts if it was bootstrapped by hand. One with an id from the directory is either newer
-        // than the catalog, or has lost its record in a recovery. It counts only if no recorded group has the name.
+        // A replica with an id from the directory lacks a record if it is newer than the catalog, or if a recovery has lost its record.
         let counts_without_record = group.0 < FIRST_GROUP_ID || recorded.is_empty();
         recorded.contains(&group.0)
             || (counts_without_record && record_of(catalog, *group, node).is_none())

@@ -6,20 +6,16 @@
 //! - A missing replica is bootstrapped, joins its group, or is reported as absent.
 //! - A leader changes its group's members as the record demands, and reports the group's state to the directory. The exception is a
 //!   *pinned* group, whose members the operator chooses.
-//! - A leader proposes a *fence* after a rename or a deletion. After this log entry the group refuses its former name or, if it is
-//!   *sealed*, all clients.
-//! - An *outcast* is stopped, exported to a file, and deleted. An outcast is a replica that was left out when its group was
-//!   recovered from a lost quorum.
+//! - A leader proposes a *fence* after a rename or a deletion. A fence is a log entry after which the group refuses requests for its
+//!   former name. A fence can also *seal* the group, which then refuses all clients.
+//! - An *outcast* is stopped, exported to a file, and deleted. An outcast is a replica that was left out of a *quorum recovery*, in
+//!   which the surviving members of a group continue without the lost majority.
 //!
 //! Invariants:
 //! - A task keeps no state that a restart could lose.
-//! - A missing record never causes the deletion of a replica with a tenant's (a client's) data.
+//! - A missing record never causes the deletion of a *tenant's* replica. A tenant is a group with clients' data, unlike a directory.
 //! - A replica is deleted without an export only if its group is *purged*, which means permanently deleted.
 //! - A node changes a group's members only while its catalog is current. Otherwise an older record would undo a newer one.
-//!
-//! An initial member that has never had a replica is always bootstrapped, however late that is. It does not join the group as a
-//! new member, because a joining replica cannot vote until a quorum without it has confirmed a commit index for it (scenario
-//! `limit_joining_founder`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,7 +87,10 @@ pub struct Steward<'a> {
 /// The work that a group needs from this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Need {
-    /// The node is an initial member of the group, and has to create its replica.
+    /// The node is an initial member of the group, has never had a replica, and has to create one.
+    ///
+    /// Such a node bootstraps even if the group has long been running. It does not join, because a joining replica cannot vote until
+    /// the other members have formed a quorum and confirmed a commit index (scenario `limit_joining_founder`).
     Bootstrap,
     /// A replica is being moved to this node, which has to join the group.
     Join,
@@ -101,8 +100,9 @@ enum Need {
     StandBy,
     /// The group was permanently deleted, so the replica must be discarded.
     Purge,
-    /// The replica must be exported and deleted. It has stopped as an outcast, or belongs to a former directory that a recovery has
-    /// replaced. A former directory still runs, so it is first stopped like an outcast.
+    /// The replica must be exported and deleted. There are two causes:
+    /// - The replica has stopped as an outcast.
+    /// - The replica belongs to a former directory, which a recovery has replaced with a new group. It still runs, and is stopped first.
     ///
     /// A failed export is retried until it succeeds, or until the group is purged and its data is no longer wanted.
     SetAside,
@@ -139,7 +139,7 @@ pub enum Action {
     Discard,
 }
 
-/// The reconciliation of one group.
+/// The reconciliation of one group. Each call of [`Task::next`] is one *step*.
 #[derive(Debug)]
 pub struct Task {
     group: GroupId,
@@ -205,7 +205,7 @@ impl Task {
                     !record.nodes.contains(&steward.node.get()),
                     "a recorded voter keeps its replica"
                 );
-                // The epoch is 0 if the group has never been recovered from a lost quorum.
+                // The epoch rises with each quorum recovery, and is 0 if the group has had none.
                 match (need, record.epoch) {
                     // The replica is exported, because a record does not prove that the remaining members have its writes. Their disks
                     // may have been rolled back.
@@ -228,10 +228,9 @@ impl Task {
             status.group, self.group,
             "the status is that of the task's group"
         );
-        // The membership is unsettled during a joint change. It is also unsettled after a quorum recovery, until the lost members are
-        // removed. Until then, the membership lists nodes that the leader does not count among its followers.
-        let is_membership_settled = status.membership.joint.is_none()
-            && status.followers.len() + 1 >= status.membership.members.len();
+        // After a quorum recovery, the lost members stay in the membership until they are removed, but do not count as followers.
+        let lists_lost_members = status.followers.len() + 1 < status.membership.members.len();
+        let is_membership_settled = status.membership.joint.is_none() && !lists_lost_members;
         if status.leader != Some(steward.node)
             || !is_membership_settled
             || self.last_state != Some((Need::Lead, steward.version(self.group)))
@@ -241,7 +240,7 @@ impl Task {
         let logged = steward.replicas.logged(self.group);
         let logged_fence = logged.fence;
         let mut report = sighting(self.group, &status.membership, logged);
-        // The epoch is a range of terms. Each quorum recovery jumps into a higher one.
+        // The term determines the epoch, because each quorum recovery jumps into a higher range of terms.
         report.epoch = epoch(status.term);
         let Some(record) = steward.catalog.group(self.group.0) else {
             return Action::Report(GroupUpdate::Seen(report.into()));
@@ -250,6 +249,7 @@ impl Task {
             return Action::Propose(command);
         }
         report.revision = record.revision;
+        // `pending` is set while the directory waits for the group to log a fence.
         report.is_fenced =
             record.pending.is_some() && logged_fence == Some(steward.wanted_fence(record));
         // A logged fence is reported before any replica move continues, unless the directory has yet to learn of a quorum recovery.
@@ -278,8 +278,8 @@ impl Task {
 
 /// Returns the groups whose records have changed since `last_position`, and sets `last_position` to the catalog's current position.
 ///
-/// A position is the directory's generation, which rises with each recovery of the directory, and its revision. All groups are returned
-/// if the generation has changed, by asking for the changes since revision 0.
+/// A position is the directory's `(generation, revision)`. The generation rises with each recovery of the directory, and the revision
+/// with each change of a record. All groups are returned if the generation has changed.
 pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
     let (last_generation, last_revision) = *last_position;
     let (generation, revision) = catalog.cluster().map(position).unwrap_or_default();
@@ -360,10 +360,13 @@ impl Steward<'_> {
         unfit
     }
 
-    /// Whether a replica that has stopped as an outcast must be kept for now. A message from the survivors can stop a replica before
-    /// the directory has decided which side wins. The replica is therefore kept in two cases:
+    /// Whether a replica that has stopped as an outcast must be kept for now.
+    ///
+    /// A quorum recovery can split a group into two sides: the survivors, and the members that were left out. The directory decides
+    /// which side continues, but a message from the survivors can stop a replica before that decision. The replica is therefore kept in
+    /// two cases:
     /// - The record still lists it as a voter.
-    /// - The record shows no recovery at all, and `REMOVAL_TIMEOUT` has not passed with a current catalog.
+    /// - The record shows no recovery yet. This case ends once `REMOVAL_TIMEOUT` has passed and the catalog is current.
     ///
     /// The replica of a purged group or of a directory is never kept.
     fn must_keep_outcast(&self, record: &GroupRecord, waited: Duration) -> bool {
@@ -381,7 +384,7 @@ impl Steward<'_> {
             .map_or(0, |cluster| cluster.generation)
     }
 
-    /// Returns the version of a group's record: the directory's generation, which rises with each recovery, and the revision.
+    /// Returns the version of a group's record: the directory's generation, and the revision of the record's last change.
     /// A group without a record has revision 0.
     fn version(&self, group: GroupId) -> (u32, u64) {
         (
@@ -407,8 +410,8 @@ impl Steward<'_> {
         let is_former_directory =
             is_directory(group.0) && group.0 > directory_group(self.generation());
         if is_former_directory || self.replicas.is_outcast(group) {
-            // Two manually bootstrapped groups can have the same id, so the record may describe an unrelated group. If that group is
-            // purged, `SetAside` would lose this replica's data, because a purge deletes exports too. The replica is then left alone.
+            // Two manually bootstrapped groups can have the same id, so the record may describe an unrelated group. The replica is left
+            // alone if such a record is purged. `SetAside` would lose its data, because a purge also deletes the exports with that id.
             let report = sighting(group, &membership, LoggedSettings::default());
             let is_unrelated_record = record.is_some_and(|record| {
                 !same_group(record, &report) && !record.outcasts.contains(&me)
@@ -426,6 +429,7 @@ impl Steward<'_> {
         if record.outcasts.contains(&me) {
             return Some(Need::StopOutcast);
         }
+        // `members` includes the target of a replica move.
         let is_member = members(record).any(|node| node == me);
         let is_purged = record.state() == State::Purged;
         let is_record_stable = !is_purged && !is_changing(record);
@@ -491,8 +495,9 @@ impl Steward<'_> {
     /// Returns the command that makes a group's log agree with its record, if one is needed. The command sets the group's name, and
     /// whether the group is sealed. A group that loses a name ends the client streams that were opened under that name.
     ///
-    /// The command is normally a fence. A fence needs no current catalog, because the group refuses an outdated one. A node on an older
-    /// release cannot apply a fence. While such a node exists, a group that has never needed a fence gets a plain rename instead.
+    /// The command is one of two kinds:
+    /// - Normally it is a fence. A fence needs no current catalog, because the group refuses an outdated fence.
+    /// - It is a plain rename if some node runs an older release, which cannot apply fences, and the group has never needed a fence.
     fn fence_command(&self, record: &GroupRecord) -> Option<Bytes> {
         let logged = self.replicas.logged(GroupId(record.group_id));
         let wanted = self.wanted_fence(record);

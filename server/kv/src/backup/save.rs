@@ -1,4 +1,5 @@
-//! Writes a group's state as an etcd database, for `etcdctl snapshot save`, a salvage, or a restore from the continuous backup.
+//! Writes a group's state as an etcd database. This serves `etcdctl snapshot save`, the salvage of a damaged store, and a restore from
+//! the continuous backup.
 //!
 //! The state has two tables. `revisions` has a row for each change of a key. `settings` has the rows for everything else: leases,
 //! users, roles, the name, alarms and options. The etcd database is a bbolt file, whose tables are called buckets.
@@ -69,7 +70,7 @@ impl Write for CancellableSink<'_> {
 
 /// A state that can be written as an etcd database.
 pub(super) trait Source {
-    /// Returns the last applied entry with the revisions, and the rows of `settings`.
+    /// Returns the group's state (its applied index and term, and its newest and compacted revisions), and the rows of `settings`.
     fn summary(&self) -> (GroupState, &Rows);
 
     /// Passes the key and the value of each row of `revisions` to `take`. Every call must yield the same rows, because the file is
@@ -89,20 +90,20 @@ impl Source for GroupView {
 
 /// Adds all buckets of an etcd database to `file`.
 pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()> {
-    file.add(BUCKET_KEY, |rows| put_changes(view, rows))?;
+    file.add(BUCKET_KEY, |bucket| put_changes(view, bucket))?;
     let (state, settings) = view.summary();
-    file.add(BUCKET_LEASE, |rows| {
+    file.add(BUCKET_LEASE, |bucket| {
         let settings = settings.iter();
         for setting in settings.filter_map(|(key, value)| Setting::decode(key, value)) {
             if let Setting::Lease { id, ttl, .. } = setting {
                 let lease = Lease { id, ttl };
-                rows.put(&id.to_be_bytes(), &lease.encode_to_vec())?;
+                bucket.put(&id.to_be_bytes(), &lease.encode_to_vec())?;
             }
         }
         Ok(())
     })?;
     auth::save(settings, file)?;
-    file.add(BUCKET_META, |rows| put_meta(state, rows))?;
+    file.add(BUCKET_META, |bucket| put_meta(state, bucket))?;
     for name in EMPTY_BUCKETS {
         file.add(name, |_| Ok(()))?;
     }
@@ -113,17 +114,17 @@ pub(super) fn fill(view: &impl Source, file: &mut Buckets<'_>) -> io::Result<()>
 ///
 /// `etcdutl` takes the current revision from the last row. An import with `--bump-revision` raises the revision without a change.
 /// Such a revision gets an empty row, like the one that `etcdutl` writes itself.
-fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
-    let mut last = FIRST_REVISION;
+fn put_changes(view: &impl Source, bucket: &mut Tree<'_, '_>) -> io::Result<()> {
+    let mut last_row_revision = FIRST_REVISION;
     view.each_row(|key, row| {
         let revision = rows::revision_of(key).expect("it was looked at");
         // `main` is the revision that clients see, and `sub` numbers the changes within it.
-        last = revision.main;
-        put_change(rows, revision, row)
+        last_row_revision = revision.main;
+        put_change(bucket, revision, row)
     })?;
     let current_revision = view.summary().0.revision;
-    if last < current_revision {
-        rows.put(
+    if last_row_revision < current_revision {
+        bucket.put(
             &revision_bytes(Revision {
                 main: current_revision,
                 sub: 0,
@@ -135,10 +136,10 @@ fn put_changes(view: &impl Source, rows: &mut Tree<'_, '_>) -> io::Result<()> {
 }
 
 /// Writes one row of `revisions` in etcd's format.
-fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Result<()> {
+fn put_change(bucket: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Result<()> {
     let mut key = revision_bytes(revision).to_vec();
     if let Some(kv) = rows::encoded_put(row) {
-        return rows.put(&key, kv);
+        return bucket.put(&key, kv);
     }
     // The row is a deletion. etcd marks it with a suffix of the bucket key, and stores only the deleted key as the value.
     let deletion = rows::decode_change(&Bytes::copy_from_slice(row));
@@ -148,20 +149,20 @@ fn put_change(rows: &mut Tree<'_, '_>, revision: Revision, row: &[u8]) -> io::Re
         key: deletion.key,
         ..KeyValue::default()
     };
-    rows.put(&key, &key_only.encode_to_vec())
+    bucket.put(&key, &key_only.encode_to_vec())
 }
 
 /// Writes the `meta` bucket. The compaction is recorded as scheduled and not as finished, because the file may still have rows that
 /// the compaction has made obsolete. The server that restores the file then deletes them.
-fn put_meta(state: GroupState, rows: &mut Tree<'_, '_>) -> io::Result<()> {
+fn put_meta(state: GroupState, bucket: &mut Tree<'_, '_>) -> io::Result<()> {
     let Index(index) = state.applied;
-    rows.put(META_INDEX, &index.to_be_bytes())?;
+    bucket.put(META_INDEX, &index.to_be_bytes())?;
     if state.compacted > 0 {
         let compacted = Revision {
             main: state.compacted,
             sub: 0,
         };
-        rows.put(META_SCHEDULED, &revision_bytes(compacted))?;
+        bucket.put(META_SCHEDULED, &revision_bytes(compacted))?;
     }
-    rows.put(META_TERM, &state.term.0.to_be_bytes())
+    bucket.put(META_TERM, &state.term.0.to_be_bytes())
 }

@@ -1,8 +1,11 @@
 //! Applies committed entries to the groups' in-memory state. The Raft engine calls [`KvMachine::apply`] with entries of many
 //! groups.
 //!
-//! The call splits the entries into *runs*: sequences of one group's entries that are applied under a single write lock. Each entry
-//! is then decoded, checked against alarms and permissions, and executed. `txn.rs` executes the writes of keys.
+//! The call splits the entries into *runs*: sequences of one group's entries. It then descends through these functions:
+//! 1. `apply_run` takes the group's write lock once for the whole run.
+//! 2. `apply_or_halt` handles one entry, and records an error of its group.
+//! 3. `apply_or_discard` loads the group, catches panics, and creates the `Writer`, the context in which the entry changes the group.
+//! 4. `decode_and_execute` decodes the entry, checks it against alarms and permissions, and executes it. `txn.rs` writes the keys.
 //!
 //! An applied change is at first only in memory, where it is called *unstored*. A *checkpoint* later writes it to the on-disk
 //! store. If too much is unstored, applying waits for checkpoints.
@@ -17,8 +20,6 @@
 //!
 //! A group's `Slot` holds its in-memory state (`Memory`) and its locks. The group's *key index*, its map from keys to revisions, is
 //! loaded on demand. Entries that arrive during a long load are *deferred*: queued, and applied when the load ends (see `load.rs`).
-//!
-//! Each entry passes through `apply_or_halt`, `apply_or_discard` and `decode_and_execute`. A `Writer` is the context for applying it.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -76,6 +77,7 @@ impl KvMachine {
         for mut run in by_group.flat_map(|entries| entries.chunks(RUN_ENTRIES)) {
             let (group, _) = run[0];
             let response_budget = response_budgets.entry(group).or_insert(MAX_RESPONSE_BYTES);
+            // `apply_run` may stop early. The rest of the run then follows after the next check of the unstored bytes.
             while !run.is_empty() {
                 inner.checkpoint_until_within_limit()?;
                 let outcomes_before = outcomes.len();
@@ -186,7 +188,7 @@ impl Inner {
             outcomes.extend(run.iter().map(|_| Err(halt.error.clone())));
             return Ok(());
         }
-        // The entries are deferred if waiting for this group would delay the others.
+        // The entries are deferred if waiting for this group would delay the other groups. Their outcome is then `Skipped`.
         let Some(memory) = self.lock_or_defer(id, &slot, run) else {
             let skipped = |(group, entry): &(GroupId, Entry)| ApplyOutcome {
                 group: *group,
@@ -303,6 +305,8 @@ impl Inner {
     }
 
     /// Applies one entry, and catches any panic. Discards the group's memory if the entry was only partly applied.
+    ///
+    /// The conversion into `StateError` decides whether an error concerns only this group, or the whole store.
     fn apply_or_discard(
         &self,
         id: GroupId,
@@ -314,6 +318,7 @@ impl Inner {
             self.load_or_create(id, memory)?;
         }
         let group = match memory {
+            // An `Idle` group has everything but its key index in memory.
             Memory::Loaded(group) | Memory::Idle(group) => group,
             Memory::Damaged => return Err(damaged(id).into()),
             Memory::Absent | Memory::Loading(_) | Memory::Discarded => {
@@ -376,8 +381,10 @@ impl Inner {
 
 /// Whether an entry needs the key index, which an idle group does not have in memory.
 ///
-/// No-op entries do not need the index, so the group can stay idle. The same holds for requests that change no state, except during a
-/// *sweep* (the removal of compacted changes from the index). A consistency check then needs the index for the group's checksum.
+/// No-op entries and membership changes never need the index. A request needs it in two cases:
+/// - The request may change the group's state.
+/// - A *sweep* (the removal of compacted changes from the index) is unfinished. A consistency check, which changes no state, then needs
+///   the index to compute the group's checksum.
 pub(super) fn needs_key_index(group: &Group, entry: &Entry) -> bool {
     if entry.kind != EntryKind::Normal {
         return false;
@@ -393,8 +400,8 @@ pub(super) fn needs_key_index(group: &Group, entry: &Entry) -> bool {
 
 /// Whether a request may change the group's replicated state, so that it needs the key index and a later checkpoint.
 ///
-/// An expiry of lease 0 changes no such state. It encodes a *lease checkpoint*: a log entry with the ages of the leases, which is
-/// unrelated to the checkpoints of the store.
+/// No lease has id 0, so an expiry of lease 0 changes no such state. That request only carries a `LeaseCheckpoint`: the ages of the
+/// leases, from which the next leader continues. A `LeaseCheckpoint` is unrelated to the checkpoints of the store.
 fn may_change_state(group: &Group, request: &Request) -> bool {
     match request {
         Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. }) => false,
@@ -403,7 +410,8 @@ fn may_change_state(group: &Group, request: &Request) -> bool {
     }
 }
 
-/// Decodes and executes one entry. After a `KvError` the entry does not count as applied.
+/// Decodes and executes one entry. A refusal, which helpers return as `KvError::Refused`, becomes the entry's result. After any other
+/// `KvError` the entry does not count as applied.
 fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryResult, KvError> {
     let (group, index) = (writer.group.id, entry.index);
     let applied = writer.group.state.applied;
@@ -424,7 +432,7 @@ fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryRes
     let result = match entry.kind {
         EntryKind::Noop | EntryKind::ConfChange => Ok(Response::None),
         EntryKind::Normal => match decode_operation(entry.payload.clone()) {
-            // An expiry of lease 0 encodes a *lease checkpoint*: the ages of the leases, from which the next leader continues.
+            // This request carries a `LeaseCheckpoint` (see `may_change_state`).
             Ok(Some(Operation::Request {
                 request: Request::LeaseExpire(LeaseExpiry { id: 0, .. }),
                 ..
@@ -432,7 +440,7 @@ fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryRes
                 if let Some(checkpoint) = LeaseCheckpoint::in_entry(&entry.payload, entry.term) {
                     writer.group.leases.clock.on_checkpoint(checkpoint);
                 }
-                Err(Refusal::LeaseNotFound.into()) // the result in versions without lease checkpoints
+                Err(Refusal::LeaseNotFound.into()) // releases without lease checkpoints return the same result
             }
             // A *fence* is an entry after which the group rejects requests that were sent to its former name (see `fence.rs`).
             Ok(Some(Operation::Request { request, .. }))
@@ -611,6 +619,7 @@ impl Writer<'_> {
     /// Revokes a lease that the leader found overdue, unless a renewal was applied since.
     fn expire(&mut self, request: &LeaseExpiry) -> Result<Response, Refusal> {
         let lease = self.group.leases.get(request.id);
+        // `renewed_by` is the log index of the last renewal that the leader had seen.
         if lease.is_some_and(|lease| lease.renewal_index == Index(request.renewed_by)) {
             return Ok(Response::LeaseRevoke(self.revoke(request.id)?));
         }

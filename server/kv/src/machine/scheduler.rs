@@ -2,13 +2,18 @@
 //! itself. Each pass of its loop over the groups is a *round*.
 //!
 //! The `checkpoint_jobs` pool writes checkpoints. A checkpoint copies a group's in-memory changes to the on-disk store. Until then,
-//! these changes are *unstored*. A group is queued if it is among those with the most unstored bytes, has an urgent edit (such as a
-//! change of permissions), or is idle. An idle group is then unloaded: its in-memory index of keys is freed until it is needed again.
+//! these changes are *unstored*. A group is queued in three cases:
+//! - Too many bytes are unstored in total, and the group is among those with the most.
+//! - The group has an urgent change, such as one of permissions.
+//! - The group is idle. After its checkpoint it is *unloaded*: its in-memory index of keys is freed until it is needed again.
 //!
 //! The `gc_jobs` pool collects garbage. After a compaction, it *sweeps* (removes) the obsolete changes from the group's index. It also
 //! merges the files of the group's LSM tree, and reclaims their space.
 //!
-//! A `Slot` holds one group's in-memory state. Its locks are taken in this order: `checkpoint_lock`, `memory`, `deferred`.
+//! The scheduler's own thread also trims the caches. `run_scheduler` is the entry point.
+//!
+//! `Inner` is the shared state of the key-value state machine, with one `Slot` for each group's in-memory state. A slot's locks are
+//! taken in this order: `checkpoint_lock`, `memory`, `deferred`.
 
 use std::cmp::Reverse;
 use std::ops::Bound;
@@ -35,8 +40,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 const IDLE_TIME: Duration = Duration::from_secs(120);
 /// The idle time that applies instead of [`IDLE_TIME`] while indexes exceed their budget.
 pub(super) const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
-/// How often two caches for watchers are trimmed: the scans of stored history, and the values that recent changes have replaced
-/// (`prev_kv`). Such a value stays in memory for one to two of these periods.
+/// The interval at which two caches for watchers are trimmed:
+/// - the results of reading history from the store (`scans`);
+/// - the values that recent changes have replaced (etcd's `prev_kv`). Such a value stays in memory for one to two intervals.
 const RELEASE_PERIOD: Duration = Duration::from_secs(3);
 /// The pause after a failed checkpoint or merge.
 const RETRY_PERIOD: Duration = Duration::from_secs(5);
@@ -61,7 +67,7 @@ pub(super) struct Scheduler {
     pub missed_bytes: AtomicUsize,
     /// A checkpoint job unloads its group if that group was last used at or before this moment. `None` means that no group is due.
     unload_cutoff: Mutex<Option<Instant>>,
-    /// The last group for which a pass of evicting cached values has ended. The eviction continues with the next group.
+    /// The last group whose cached values were evicted to the end of its keys. The eviction continues with the next group.
     eviction_cursor: Mutex<Option<GroupId>>,
 }
 
@@ -137,7 +143,7 @@ impl Inner {
                 last_release = now;
                 for (_, slot) in &slots {
                     slot.scans.drop_older_half();
-                    if holds_if_readable(slot, |group| group.recent.has_previous_values_to_free()) {
+                    if is_readable_and(slot, |group| group.recent.has_previous_values_to_free()) {
                         slot.with_group_mut(|group| group.recent.release_previous_values());
                     }
                 }
@@ -208,7 +214,7 @@ impl Inner {
         }
     }
 
-    /// Queues garbage collection where it is needed, and a checkpoint for each group with an urgent edit. A group is skipped while its
+    /// Queues garbage collection where it is needed, and a checkpoint for each group with an urgent change. A group is skipped while its
     /// background work is paused after an error.
     fn schedule_maintenance(&self, slots: &Slots, now: Instant) {
         // The trash is the list of deleted directories that the store has not yet managed to remove from the disk.
@@ -219,13 +225,13 @@ impl Inner {
             if now < *slot.paused_until.lock() {
                 continue;
             }
-            if holds_if_readable(slot, |group| group.unstored.is_urgent()) {
+            if is_readable_and(slot, |group| group.unstored.is_urgent()) {
                 self.scheduler.checkpoint_jobs.add_first_unless_running(*id);
             }
             let is_loaded = slot.is_loaded.load(Ordering::Relaxed);
             let is_compacting =
                 |group: &Group| group.has_unfinished_sweep() || !group.obsolete_changes.is_empty();
-            if holds_if_readable(slot, is_compacting) || self.store.needs_gc(*id, is_loaded) {
+            if is_readable_and(slot, is_compacting) || self.store.needs_gc(*id, is_loaded) {
                 self.scheduler.gc_jobs.add_unless_running(*id);
             }
         }
@@ -323,7 +329,7 @@ impl Inner {
 
 /// Whether a predicate holds for a group. The result is also false if the group cannot be read now, because it is being loaded or its
 /// lock is not available in time. The next round tries again.
-fn holds_if_readable(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
+fn is_readable_and(slot: &Slot, predicate: impl FnOnce(&Group) -> bool) -> bool {
     let memory = if slot.is_loaded.load(Ordering::Relaxed) {
         slot.memory.try_read_for(LOCK_TIMEOUT)
     } else {

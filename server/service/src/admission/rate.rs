@@ -22,7 +22,7 @@ const RECHECK_SECONDS: f64 = 0.1;
 /// Throttled requests are released together at this interval. If they were released one by one, each would need its own Raft
 /// round, which costs ten times as much.
 const BATCH_SECONDS: f64 = 0.01;
-/// One request, however large, blocks its group for at most this many seconds.
+/// One request, however large, blocks its lane for at most this many seconds.
 const MAX_DEBT_SECONDS: f64 = 5.0;
 /// A lane counts as throttled for this long after one of its requests has waited. A `RateLimit` may be discarded after ten such
 /// windows without any work.
@@ -43,7 +43,7 @@ pub enum Lane {
     Strangers,
     /// Lease renewals.
     Renewals,
-    /// Keep-alive requests, which a client repeats while it waits for a renewal.
+    /// Keep-alive requests that are read from a stream. A client repeats them while it waits for a renewal.
     KeepAlives,
     /// Password hashing, which any client can cause.
     Passwords,
@@ -164,18 +164,18 @@ impl RateLimit {
     fn seconds_in_debt(&self, lane: usize) -> Option<f64> {
         let mut usage = self.usage.lock();
         let rate = self.refill_and_get_rate(&mut usage)?;
-        // The burst is one second of the rate. While a ceiling applies, the burst is capped at the guaranteed rate (the lowest
-        // possible ceiling), so that a rising ceiling does not release a flood of requests.
+        // The burst is the number of units that a lane may use without debt. Normally it is one second of the rate.
         let burst = if self.fairness.ceiling().is_some() {
+            // `guaranteed` is the lowest possible ceiling. With this cap, a rising ceiling does not release a flood of requests.
+            let capped_burst = rate.min(self.fairness.guaranteed().into());
             // The burst must cover the longest sleep of a waiting request. A smaller burst would lower the effective rate.
-            rate.min(self.fairness.guaranteed().into())
-                .max(rate * RECHECK_SECONDS)
+            capped_burst.max(rate * RECHECK_SECONDS)
         } else {
             rate
         };
         let seconds = Some((usage.used[lane] - burst) / rate).filter(|seconds| *seconds > 0.0)?;
         usage.last_waited_at[lane] = Some(usage.updated_at);
-        // A group that has to wait wants at least its full rate, even if its measured load is lower.
+        // `Fairness` tracks the peak load. A group that has to wait demands at least its full rate, even if its measured load is lower.
         self.fairness.on_load(usage.load.max(rate));
         Some(seconds)
     }

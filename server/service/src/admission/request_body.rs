@@ -134,6 +134,7 @@ impl RequestBody {
             headers.map(|(name, value)| HEADER_OVERHEAD_BYTES + name.as_str().len() + value.len());
         let path = request.uri().path_and_query();
         let header_memory = headers.sum::<usize>() + path.map_or(0, |path| path.as_str().len());
+        // A call has no slot if too many calls are open.
         if !call.has_slot() || !call.try_reserve_if_large(header_memory) {
             return Err(BackendError::Busy.into());
         }
@@ -172,7 +173,8 @@ impl RequestBody {
 
     /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `completed_messages` messages.
     fn update_balance(&self, bytes: usize, completed_messages: usize) {
-        // Each message of a gRPC reflection stream is charged as a call of its own.
+        // Each message of a gRPC reflection stream is charged as a call of its own. On any other stream that is being served, a frame
+        // earns credit.
         if self.method.kind == Kind::Reflection {
             let bytes = self.framing.largest_bytes;
             (0..completed_messages).for_each(|_| {
@@ -225,7 +227,8 @@ impl Body for RequestBody {
                 group.received_bytes.fetch_add(data.len() as u64, Relaxed);
             }
             let completed_messages = self.framing.feed(data);
-            // The length that the unfinished message's prefix announces, or zero while that prefix is incomplete.
+            // The length that the unfinished message's prefix announces. While that prefix is incomplete, the received and the missing
+            // bytes add up to `PREFIX_BYTES`, which gives zero.
             let announced_bytes =
                 self.framing.received_bytes + self.framing.missing_bytes() - PREFIX_BYTES;
             if self.method.is_etcd_api() && announced_bytes > self.call.message_bytes() {

@@ -3,14 +3,21 @@
 //! The metadata consists of *records* of nodes and groups. They are kept by a Raft group, the *directory*, and each node has a
 //! copy. The directory's leader uploads the records, and every other node checks that they appear in the bucket.
 //!
-//! A node uploads no group before it has decrypted the records.
-//! Otherwise: 1. one node has another URL or key; 2. its uploads succeed; 3. a restore finds the groups of that node missing.
+//! `ship_records` is the main loop. It calls `sync_records` whenever the bucket may differ from this node's copy. That function:
+//! 1. lists the stored records, and reads the newest ones;
+//! 2. checks that this node's records *descend* from the stored ones, which means that they continue the same history;
+//! 3. uploads this node's records if they are newer. Records that do not descend from the stored ones, as after a rollback of the
+//!    leader's disk, begin a new *timeline* (a branch of the backup's history).
 //!
-//! An upload normally continues the history of the bucket's newest records: it *descends* from them. A leader whose records do not,
-//! as after a rollback of its disk, begins a new *timeline* (a branch of the backup's history).
+//! Only a node that may upload runs steps 2 and 3.
 //!
-//! The records' *version* is `(generation, revision)`. Each change raises the revision, and each recovery of the directory from a lost
-//! quorum raises the generation. Their *position* is `(version, term)`, with the term of the directory's leader.
+//! Two terms describe how new the records are:
+//! - The *version* is `(generation, revision)`. Each change raises the revision. Each recovery of the directory from a lost quorum
+//!   raises the generation.
+//! - The *position* is `(version, term)`, with the Raft term of the directory's leader.
+//!
+//! A `RecordsName` is the name of one stored copy of the records. It holds a timeline, a position and the time of the upload.
+//! `RecordsName::in_directory` returns that position.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,9 +105,11 @@ impl Shipper {
     /// Returns the position of this node's copy of the records. Returns `None` if the node is not enrolled, or has just joined and so
     /// has revision 0 and lacks the groups.
     ///
-    /// The position includes the leader's term, so that each new leader uploads. Otherwise: 1. a node with a wrong URL is
-    /// elected; 2. it uploads the records and its groups to its own empty bucket; 3. the records do not change, so no other node
-    /// notices a missing upload.
+    /// The position includes the leader's term, so that the other nodes expect an upload from each new leader. Without the term, this
+    /// failure would stay hidden:
+    /// 1. A node with a wrong bucket URL is elected.
+    /// 2. It uploads the records and its groups to its own empty bucket.
+    /// 3. The records do not change, so no other node notices a missing upload.
     pub(super) fn own_records_position(&self) -> Option<RecordsPosition> {
         let records = self.node.gate.backend().records();
         let cluster = records.cluster().filter(|cluster| cluster.revision != 0)?;
@@ -115,7 +124,6 @@ impl Shipper {
         let interval = self.settings.interval;
         loop {
             let mut pause = SECOND;
-            // `in_directory` extracts the position from an object's name, without the timeline.
             let stored_position = self.records_feed.newest().map(RecordsName::in_directory);
             // The bucket must be checked after a failure, and by a leader that has not verified the bucket's newest records.
             let needs_check = self.records_feed.error.lock().is_some()
@@ -165,17 +173,17 @@ impl Shipper {
             let pruning = self.with_archive(move |_, archive| archive.thin_records(keep));
             pruning.await
         };
-        // The job runs at the very end of each period.
+        // `WHOLE_NODE` attributes a failure to the node instead of a group. The zero lead time runs the job as each period ends.
         self.prune_periodically(WHOLE_NODE, Duration::ZERO, prune)
             .await;
     }
 
-    /// Adds a statement ("claim") that the bucket has the newest records to the next backup heartbeat, the status object that this
-    /// node uploads periodically. Only the directory's leader can make that claim.
+    /// Adds a *claim* to the next backup heartbeat, the status object that this node uploads periodically. The claim states that the
+    /// bucket has the newest records. Only the directory's leader makes it.
     pub(super) fn claim_records(&self) {
         let (now, own) = (Time::now(), self.own_records_position());
-        let is_current = |it: &RecordsName| {
-            own.is_some_and(|own| version_of(own) <= version_of(it.in_directory()))
+        let is_current = |stored: &RecordsName| {
+            own.is_some_and(|own| version_of(own) <= version_of(stored.in_directory()))
         };
         let newest = self
             .records_feed
@@ -184,9 +192,9 @@ impl Shipper {
             .filter(is_current);
         if let Some(name) = newest.filter(|_| self.leads_directory()) {
             let (generation, revision) = version_of(name.in_directory());
-            // An object's name packs the timeline and the generation into one number.
+            // Unlike `in_directory`, the raw field `position` packs the timeline into the generation's high bits.
             let (timeline_and_generation, _) = version_of(name.position);
-            // A claim has the fields of an ordinary group. The records' revision goes into `index`.
+            // `Claim` is designed for key-value groups. The directory leaves `revision` at 0, and puts its own revision into `index`.
             self.record_claim(Claim {
                 // `directory_group` returns the id of the directory's Raft group in a generation.
                 group: directory_group(generation),
@@ -201,6 +209,8 @@ impl Shipper {
 
     /// Reads the records from the bucket, unless this node has done so already. A successful read proves that the node's URL and key
     /// are right.
+    ///
+    /// A node uploads no group before that proof. With a wrong URL or key its uploads could succeed, but a restore would lack them.
     pub(super) async fn ensure_records_read(self: &Arc<Self>) -> Result<(), Error> {
         if self.records_feed.has_read_bucket() {
             return Ok(());
@@ -237,21 +247,24 @@ impl Shipper {
         archive: &Archive,
         trigger: Trigger,
     ) -> Result<Option<RecordsName>, Error> {
-        let known = self.records_feed.newest();
-        let may_upload = self.leads_directory() || (trigger == Trigger::Stop && known.is_some());
+        let last_seen = self.records_feed.newest();
+        let may_upload =
+            self.leads_directory() || (trigger == Trigger::Stop && last_seen.is_some());
         let may_upload = may_upload && self.own_records_position().is_some();
         // `create` makes the cluster's folder in a `file://` bucket. `RequestForBase` is the operator's request for a full backup.
-        if known.is_none() || trigger == Trigger::RequestForBase {
+        if last_seen.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;
         }
-        // A listing normally covers only the objects after the newest known one. `list_after` is `None` for a complete listing, which
-        // each of these cases forces: an operator's request or a round of deletions; an upload whose descent is not verified yet; an
-        // earlier error; a known object that has vanished.
-        let list_after = known.filter(|known| {
+        // A listing normally covers only the objects after `last_seen`. `list_after` is `None` for a complete listing, which is needed if:
+        // - the call comes from an operator's request, or from `prune_records`;
+        // - this node may upload, but has not verified that its records descend from `last_seen`;
+        // - the last attempt has failed;
+        // - the object `last_seen` has vanished.
+        let list_after = last_seen.filter(|last_seen| {
             matches!(trigger, Trigger::Interval | Trigger::Stop)
                 && (self.records_feed.descends_from_newest() || !may_upload)
                 && self.records_feed.error.lock().is_none()
-                && !archive.has_vanished(*known)
+                && !archive.has_vanished(*last_seen)
         });
         let listed = archive.list_records(list_after)?;
         let newest = listed.last().map(|object| object.name).or(list_after);
@@ -260,9 +273,9 @@ impl Shipper {
         }
         // The content of the newest readable records, if they are on the newest timeline.
         let stored = match archive.last_records(&listed) {
-            Ok((at, records)) => {
+            Ok((index, records)) => {
                 let is_on_newest_timeline =
-                    Some(listed[at].name.timeline()) == newest.map(RecordsName::timeline);
+                    Some(listed[index].name.timeline()) == newest.map(RecordsName::timeline);
                 is_on_newest_timeline.then_some(records)
             }
             // A damaged object does not show that this node's settings are wrong, and must not stop all backups.
@@ -271,15 +284,15 @@ impl Shipper {
         };
         let mut forces_upload = trigger == Trigger::RequestForBase;
         if list_after.is_none() {
-            // A complete listing also shows which group ids the backup has used.
+            // `ids` learns from a complete listing which group ids the backup has used.
             self.ids.on_listing(archive, &listed, stored.as_ref())?;
             // Each version of the records is stored in several copies. It is uploaded again if one of them is missing or
             // unreadable.
-            let copies = listed.iter().rev().take(RECORDS_COPIES);
-            let copies =
-                copies.filter(|copy| Some(copy.name.position) == newest.map(|it| it.position));
-            forces_upload |=
-                copies.filter(|it| archive.read_through(it).is_ok()).count() < RECORDS_COPIES;
+            let last_objects = listed.iter().rev().take(RECORDS_COPIES);
+            let readable_copies = last_objects
+                .filter(|copy| Some(copy.name.position) == newest.map(|name| name.position))
+                .filter(|copy| archive.read_through(copy).is_ok());
+            forces_upload |= readable_copies.count() < RECORDS_COPIES;
         }
         // `timeline` is the timeline to upload to, or `None` if this node must not upload.
         let timeline = match newest {
@@ -293,8 +306,10 @@ impl Shipper {
         let (_, term) = own;
         // The records are uploaded, unless the bucket has enough readable copies of this position or a later one.
         let verified_ancestor = match newest {
-            Some(it) if !forces_upload && (it.timeline(), it.in_directory()) >= (timeline, own) => {
-                it
+            Some(name)
+                if !forces_upload && (name.timeline(), name.in_directory()) >= (timeline, own) =>
+            {
+                name
             }
             Some(_) | None => archive.put_records_on(timeline, &self.own_records(), term)?,
         };
@@ -322,8 +337,8 @@ impl Shipper {
                 .is_some_and(|own| version_of(own) >= stored_version)
                 && stored.is_none_or(|stored| descends(&self.own_records(), stored))
         };
-        // This node's records may fail the check merely because they are stale. Stale records catch up while the node confirms its
-        // leadership, so the check is repeated afterwards.
+        // `continues_bucket_history` may be false merely because this node's copy is stale. The copy catches up while the node confirms
+        // its leadership, so the closure is called again afterwards. `wait` blocks this thread on the future.
         let is_confirmed_leader =
             !continues_bucket_history() && archive.bucket.wait(self.confirm_leadership())?;
         if continues_bucket_history() {
@@ -339,10 +354,10 @@ impl Shipper {
                 index: revision,
             });
         }
-        // A node that a recovery of the directory has declared lost must not begin a timeline. Otherwise: 1. the lost nodes start
-        // again; 2. they elect a leader of their old directory; 3. its records hide those of the recovered cluster.
+        // A node that a recovery of the directory has declared lost must not begin a timeline. The lost nodes could start again and
+        // elect a leader of their old directory, whose records would then hide those of the recovered cluster.
         let node = self.node.about.node.get();
-        if stored.is_some_and(|it| is_left_out(node, &self.own_records(), it))
+        if stored.is_some_and(|stored| is_left_out(node, &self.own_records(), stored))
             && trigger != Trigger::RequestForBase
         {
             return Err(Error::Retired);
@@ -359,12 +374,13 @@ impl Shipper {
         let Some(group) = records.directory().filter(|_| self.leads_directory()) else {
             return false;
         };
-        // The copy is complete once this node has had a response from itself as the directory's leader of the current term.
+        // Each node fetches its copy from the directory's leader, and the leader fetches it from itself. `contact` describes the last
+        // response. The copy is complete once that response comes from this node in the current term.
         let has_loaded = || {
             let term = node.events.term(group).map(|term| term.0);
-            records
-                .contact()
-                .is_some_and(|it| it.leader == node.about.node && Some(it.term) == term)
+            records.contact().is_some_and(|contact| {
+                contact.leader == node.about.node && Some(contact.term) == term
+            })
         };
         let loading = async {
             while !has_loaded() {
@@ -387,7 +403,7 @@ impl Shipper {
         let stored_version = self
             .records_feed
             .newest()
-            .map(|it| version_of(it.in_directory()));
+            .map(|name| version_of(name.in_directory()));
         let stored_generation = stored_version.map(|(generation, _)| generation);
         // A replica is sealed if its group is deleted, or a quorum recovery has left it out.
         records.recent_leader_contact().is_some()

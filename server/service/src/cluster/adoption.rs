@@ -1,11 +1,11 @@
 //! Creates the directory, the Raft group that lists the cluster's nodes and groups, and adds running nodes to it.
 //!
-//! A node is enrolled when the directory has recorded its id and its incarnation, the random id of its disk. From then on, the
+//! A node is *enrolled* when the directory has recorded its id and its *incarnation*, the random id of its disk. From then on, the
 //! node refuses peers that are not enrolled.
 //!
-//! Nodes that already share groups must therefore be enrolled together. That procedure is called adoption:
+//! Nodes that already share groups must therefore be enrolled together. That procedure is called *adoption*:
 //! 1. One node asks the others to describe their groups, and so discovers all members of those groups.
-//! 2. Each of these requests also claims its recipient for a few seconds, so that no concurrent adoption can enrol it.
+//! 2. Each of these requests also *claims* (reserves) its recipient for a few seconds, so that no concurrent adoption can enrol it.
 //! 3. If the descriptions show no obstacle, the directory records all the nodes.
 //!
 //! The commands `cluster init` and `cluster adopt` run this code on the node's `Agent`, which is its client of the directory.
@@ -68,6 +68,7 @@ impl Agent {
     /// new incarnation at each start. One dummy write makes the log keep its incarnation.
     pub(super) async fn persist_incarnation(&self) -> Result<(), Status> {
         let log = Arc::clone(&self.node.log);
+        // The write removes a group that does not exist, so it changes no data.
         let empty_write = GroupWrite {
             remove: true,
             ..GroupWrite::new(NO_GROUP)
@@ -96,6 +97,7 @@ impl Agent {
                 "the directory knows this node with another data directory",
             ));
         }
+        // `self.records()` is this node's own copy of the directory's records.
         if self.records().read().contradicts(&records) {
             self.log_divergent_histories();
             return Err(super::divergent_histories_error());
@@ -136,14 +138,16 @@ impl Agent {
                 "a node that stands in for an etcd member cannot be enrolled",
             ));
         }
+        // The `enrolling` mutex holds the last claim on this node.
         let mut last_claim = self.enrolling.lock().await;
         description.directory_id = self.cluster().map_or(0, |cluster| cluster.directory_id);
         let (is_enrolled, is_recovery) = (description.directory_id != 0, request.wants_records);
         // An adoption claims only nodes that are not enrolled. A recovery claims any node.
         if request.claim != NO_CLAIM && (!is_enrolled || is_recovery) {
-            if last_claim
-                .is_some_and(|last| last.id != request.claim && last.made_at.elapsed() < CLAIM_TIME)
-            {
+            let is_claimed_by_other = last_claim.is_some_and(|last| {
+                last.id != request.claim && last.made_at.elapsed() < CLAIM_TIME
+            });
+            if is_claimed_by_other {
                 return Err(refused(format!(
                     "another `cluster init`, `adopt` or `recover` has just claimed node {}: try again in {CLAIM_TIME:?}",
                     self.id()
@@ -189,6 +193,7 @@ impl Agent {
                 .await
                 .map(tonic::Response::into_inner)
         };
+        // `FailedPrecondition` is the node's own refusal, which keeps its message.
         let mut description = described.map_err(|status| match status.code() {
             tonic::Code::FailedPrecondition => Status::failed_precondition(status.message()),
             _ => refused(format!(
@@ -356,6 +361,7 @@ impl Agent {
             );
             address(&dialable(&PeerAddress { host, port }.to_string()))
         };
+        // `address(&dialable(..))` parses an address, and returns `None` for a wildcard.
         let own = address(&dialable(&about.raft_address))
             .or_else(from_memberships)
             .or_else(from_dialled_host);

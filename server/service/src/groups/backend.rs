@@ -1,6 +1,6 @@
 //! The interface between the key-value services and the node that runs their Raft groups.
 //!
-//! Request handlers call it through the gate (`gate.rs`). `local.rs` implements it for a running node.
+//! Request handlers call it through `Gate` (`gate.rs`), which applies the rate limits. `local.rs` implements it for a running node.
 //!
 //! Four methods tell how usable this node is. Each answers a different question:
 //!
@@ -97,7 +97,7 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
-    /// Returns the remaining time of lease `id`, as the group's leader measures it after it has applied entry `needed`.
+    /// Returns the remaining time of lease `id`, as the group's leader measures it after it has applied the log up to index `needed`.
     ///
     /// `Ok(None)` means that this backend has no other node to ask. The caller then uses the clock of the local state machine.
     fn lease_remaining(

@@ -1,7 +1,7 @@
 //! Lets `cluster init --waiting-seat` order a waiting node to create a new cluster.
 //!
-//! A node that runs with `--seat` knows only its machine's fixed number, and is called a *seat* here. It has no node id and no API
-//! until it is *enrolled*, which means registered in a cluster's directory (the Raft group that lists all nodes and groups).
+//! A *seat* is a node that was started with `--seat`, the fixed number of its machine, instead of a node id. It has no node id and no
+//! API until it is *enrolled*, which means registered in a cluster's directory (the Raft group that lists all nodes and groups).
 //!
 //! The command and the seat therefore communicate through files in the node's data directory. The command's request to create the
 //! cluster is the *order*. An order needs no credentials, and is lost if the disk is wiped or replaced.
@@ -79,6 +79,7 @@ pub async fn order(
             reason.clone_into(&mut reported_reason);
         }
     };
+    // The loop returns on success. It breaks with the reason if the command gives up.
     let obstacle = loop {
         // This file is the node's copy of the cluster's records. It appears when the node is enrolled.
         if let Some(records) = files.read(records::FILE)? {
@@ -92,7 +93,7 @@ pub async fn order(
             let response = init_response(&catalog, ordered_node);
             let has_few_voters = catalog
                 .directory()
-                .is_some_and(|it| it.nodes.len() < SAFE_VOTERS);
+                .is_some_and(|directory| directory.nodes.len() < SAFE_VOTERS);
             // `was_done` means that the cluster existed before this order.
             let awaits_voters = !response.was_done && has_few_voters && can_grow;
             if !awaits_voters || started_at.elapsed() > timeout {
@@ -139,7 +140,9 @@ pub async fn order(
 }
 
 /// Builds the command's response. `ordered_node` is the id of the node that got the order, if one was written.
-/// That node has created the cluster if its record has revision 1, the first revision of a new cluster.
+///
+/// That node has created the cluster if its record has revision 1, the first revision of a new cluster. In every other case the cluster
+/// existed before, and `was_done` is true.
 fn init_response(catalog: &Catalog, ordered_node: Option<u32>) -> AdoptResponse {
     AdoptResponse {
         nodes: catalog.nodes().cloned().collect(),

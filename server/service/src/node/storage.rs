@@ -21,19 +21,20 @@ pub(super) async fn open(
     config: &Config,
     memory_bytes: u64,
 ) -> Result<(Arc<LogDb>, Arc<KvMachine>), NodeError> {
-    let (log_dir, dir) = (config.log_dir(), config.data_dir.join("kv"));
+    let (log_dir, store_dir) = (config.log_dir(), config.data_dir.join("kv"));
     let options = config.log_options(log_dir.clone());
     let member = u64::from(config.node.get());
     tokio::task::spawn_blocking(move || {
         let log = LogDb::open_with(disk, options)?;
-        create_private_dir(&dir)?;
-        // A custom `Disk` reports no capacity, and may keep its files outside the log's directory.
+        create_private_dir(&store_dir)?;
+        // A capacity of 0 indicates a custom `Disk`. Its account is never shared, because its files may be outside the log's directory.
         let is_shared =
-            log.account().volume().capacity_bytes > 0 && is_same_file_system(&log_dir, &dir);
+            log.account().volume().capacity_bytes > 0 && is_same_file_system(&log_dir, &store_dir);
         let account = is_shared.then(|| Arc::clone(log.account()));
-        let machine = KvMachine::open_sharing(&dir, member, memory_bytes, account);
+        let machine = KvMachine::open_sharing(&store_dir, member, memory_bytes, account);
         let machine = machine.map_err(|error| NodeError::Store(error.to_string()))?;
-        create_private_dir(&dir)?;
+        // Opening the store may have replaced a damaged directory with a new one, which must be private too.
+        create_private_dir(&store_dir)?;
         check_store_matches_log(&machine, &log)?;
         Ok((log, machine))
     })
@@ -49,7 +50,11 @@ pub(super) async fn open_snapshots(
     let [dir, store_dir] = ["snapshots", "kv"].map(|name| config.data_dir.join(name));
     let account = Arc::clone(machine.account());
     let machine = Arc::downgrade(machine);
-    let state_bytes = move |group| machine.upgrade().map_or(0, |it| it.bytes_now(group));
+    let state_bytes = move |group| {
+        machine
+            .upgrade()
+            .map_or(0, |machine| machine.bytes_now(group))
+    };
     let opened = tokio::task::spawn_blocking(move || {
         create_private_dir(&dir)?;
         if is_same_file_system(&dir, &store_dir) {
@@ -62,7 +67,7 @@ pub(super) async fn open_snapshots(
 }
 
 fn is_same_file_system(one: &Path, other: &Path) -> bool {
-    let device = |path: &Path| path.metadata().ok().map(|it| it.dev());
+    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
     device(one) == device(other)
 }
 
@@ -74,8 +79,11 @@ fn check_store_matches_log(machine: &KvMachine, log: &LogDb) -> Result<(), NodeE
     let groups = machine
         .groups()
         .map_err(|error| NodeError::Store(error.to_string()))?;
-    let known: BTreeSet<GroupId> = log.groups().into_iter().collect();
-    match groups.into_iter().find(|group| !known.contains(group)) {
+    let logged_groups: BTreeSet<GroupId> = log.groups().into_iter().collect();
+    match groups
+        .into_iter()
+        .find(|group| !logged_groups.contains(group))
+    {
         Some(group) => Err(NodeError::NoLog { group }),
         None => Ok(()),
     }

@@ -1,8 +1,8 @@
 //! Exports a group as an etcd snapshot file, and imports such a file as a new group.
 //!
 //! ```text
-//! export  a consistent view ─ on a blocking thread ─▶ the file in parts, followed by its SHA-256
-//! import  parts ─▶ a temporary file ─ its hash is verified ─▶ a snapshot of the new group ─▶ the group
+//! export: consistent view of the group ─▶ file parts (written on a blocking thread) ─▶ SHA-256 of the file
+//! import: file parts ─▶ temporary file (its hash is verified) ─▶ first snapshot of the new group ─▶ running group
 //! ```
 //! A *transfer* is an export or an import. It holds only a few parts of the file in memory.
 //! [`multiraft_kv::backup`] defines the file's contents. Error messages call the file a "copy".
@@ -88,7 +88,8 @@ impl Operations {
         // A withdrawn replica has stopped, but has kept its state. It may hold the last copy of some writes, so it can still be
         // exported. The exception is `Uncounted`, which means that the replica's data directory was wiped or replaced.
         let withdrawal = status.failure.as_ref().and_then(Withdrawal::of);
-        let is_withdrawn_with_data = withdrawal.is_some_and(|it| it != Withdrawal::Uncounted);
+        let is_withdrawn_with_data =
+            withdrawal.is_some_and(|reason| reason != Withdrawal::Uncounted);
         let (index, is_confirmed) = if may_be_stale && is_withdrawn_with_data {
             (status.commit, false)
         } else if may_be_stale {
@@ -230,6 +231,7 @@ impl Operations {
         options: ImportOptions,
         feed: impl FnOnce(mpsc::Sender<Option<Vec<u8>>>) -> F,
     ) -> Result<ImportResponse, Status> {
+        // The cluster's records may already list this group as the replacement of another one.
         let replaces_group = self.agent.awaits_import(group);
         if !replaces_group {
             // The cluster's records must allow a new group with this id.
@@ -245,10 +247,11 @@ impl Operations {
             // An empty reservation of disk space, which grows with the upload.
             claim: self.node.host.machine().account().claim_unchecked(0),
             dir: PathBuf::from(&self.node.about.data_dir),
+            // A quota in the group's record takes precedence over the node's settings.
             quota: (backend.records().policy(group).quota_bytes)
                 .unwrap_or_else(|| backend.quota_of(group, name)),
             may_exceed_quota: replaces_group,
-            // The import can raise the group's revision, as etcd's `--bump-revision` does.
+            // The import can raise the group's revision, as etcd's `--bump-revision` does: first to `least`, and then by `amount`.
             bump: Bump {
                 amount: options.bump_revision,
                 least: options.least_revision,
@@ -259,7 +262,8 @@ impl Operations {
                 self.acquire_import_permit(group)?,
             ),
         };
-        // `founding` records the current command format in the membership. `BEGINNING` is the index and term of the first snapshot.
+        // `founding` adds the current version of the commands' encoding to the membership. `BEGINNING` is the `(index, term)` of the
+        // group's first snapshot.
         let importing = self.node.host.import(
             group,
             convert::founding(membership),

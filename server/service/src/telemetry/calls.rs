@@ -64,8 +64,8 @@ impl CallMetrics {
     /// Like [`Self::begin`], and also counts the call for `group`.
     pub(crate) fn begin_for(&self, path: &str, group: Option<&GroupCounts>) -> Option<Call> {
         let (method, is_stream) = self.methods.get(path)?.clone();
-        let counts =
-            [Some(&self.counts), group.map(|group| &group.calls)].map(Option::<&_>::cloned);
+        let group_counts = group.map(|group| Arc::clone(&group.calls));
+        let counts = [Some(Arc::clone(&self.counts)), group_counts];
         for counts in counts.iter().flatten() {
             counts.on_start(&method);
         }

@@ -6,8 +6,9 @@
 //!
 //! The keys are ordinary keys, so clients that implement etcd's locking protocol themselves join the same queue.
 //!
-//! A call that is cancelled while it waits *leaves* the queue: a background task deletes its key. On each node, a *permit* for each key
-//! lets only one call at a time join or leave. Otherwise a cancelled call could delete the key that the client's retry has just found.
+//! A call that is cancelled while it waits *leaves* the queue: a background task deletes its key. The client's retry uses the same key,
+//! so that task could delete the key that the retry has just found. To prevent this, a call needs the key's *permit*, a lock that is
+//! local to the node, while it joins or leaves.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
@@ -229,9 +230,10 @@ impl<B: Backend> WaitQueue<B> {
     ) -> Result<(), Status> {
         let group_removed = |_| Status::from(BackendError::Elsewhere(self.group));
         let backend = self.gate.backend();
+        // `tenant` holds the group's rate limit.
         let (tenant, mut pending_cost) = (self.gate.tenant(self.group), PendingCost::default());
         loop {
-            // Each wake-up counts against the rate limit of the group (tenant).
+            // Each wake-up counts against the rate limit.
             pending_cost.add(&tenant, Cost::of_waking(1)).await;
             match condition(backend.machine()) {
                 Some(true) => {
