@@ -1,11 +1,15 @@
 //! Uploads ("ships") a group's backup to the object store's bucket, and tracks where that backup ends.
 //!
 //! A group's leader first uploads a full copy, called a *base*. It then uploads the later changes in increments, called *slices*.
-//! A base and its slices form a *chain*, which a restore reads in order. Each base or slice is one object, named by a `Piece`.
+//! A base and its slices form a *chain*, which a restore reads in order. Each base or slice is one object, and a `Piece` is its name.
 //!
-//! Each upload is written from a *cut*, which is a consistent view of the group's state.
+//! One upload has these steps:
+//! 1. The leader takes a *cut*, which is a consistent view of the group's state, and wraps it in a `Shipment`.
+//! 2. `Archive::put_slice` uploads the changes since the chain's end, which a `Position` tracks.
+//! 3. If a base is due, `Archive::put_base` uploads the same cut in full. That base starts the next chain.
 //!
-//! A quorum recovery or a rollback reuses revisions, so it starts a new *timeline* with its own chains.
+//! A group that loses its latest writes, as in a forced recovery from a lost quorum, uses their revisions again. The group then starts
+//! a new *timeline*: a numbered branch of its history, with its own chains.
 
 use multiraft_kv::backup::slice::Cut;
 
@@ -27,7 +31,9 @@ pub(crate) const MIN_SLICE_BYTES: u64 = 64 << 20;
 /// The end of the unbroken chain that starts at a timeline's newest base.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
+    /// The newest revision in the chain.
     pub revision: i64,
+    /// The index of the last Raft log entry that the chain includes.
     pub index: u64,
     /// The time of the chain's last object.
     time: Time,
@@ -35,8 +41,10 @@ pub struct Position {
     pub last: Option<Piece>,
     /// The checksum of the group's settings (leases, users and roles) in the last object.
     pub(crate) settings_sum: u64,
-    /// Whether the digest (the checksum of the group's state) in the last object predates a compaction. One more slice then
-    /// records the current digest, so that the next leader can verify the chain without reading all of it.
+    /// Whether a slice is needed only to record the group's current *digest*, which is a checksum of its history.
+    ///
+    /// A new leader verifies the chain by the digest in the last object. A later compaction makes that digest outdated, and each new
+    /// leader would then have to read the whole chain.
     pub(crate) needs_digest: bool,
     /// The size of the chain's base.
     base_bytes: u64,
@@ -76,7 +84,8 @@ impl Position {
     ///
     /// A base is due in each of these cases:
     /// - The slices have reached `MAX_SLICES`, or their total size exceeds both the base and `MIN_SLICE_BYTES`.
-    /// - Reading the slices costs as much as reading the base, and the first slice is older than `Keep::period`.
+    /// - Reading the slices costs as much as reading the base, and the first slice is older than `Keep::period` (a quarter of the
+    ///   retention time, at most a day).
     /// - The first slice is older than the retention time `keep`. Old objects can be deleted only when a newer base replaces them.
     pub fn is_base_due(&self, Keep(keep): Keep, now: Time) -> bool {
         let is_first_slice_older_than = |age| {
@@ -91,8 +100,8 @@ impl Position {
             || is_first_slice_older_than(keep)
     }
 
-    /// Returns the group's entry for the heartbeat object, which a node uploads periodically. The entry states that the backup
-    /// ends here, and that the group had no further change until the time `complete`.
+    /// Returns the group's entry ("claim") for the *heartbeat*, a status object that each node uploads periodically. The entry states
+    /// that the backup ends here, and that the group had no further change until the time `complete`.
     pub fn claim(&self, timeline: Timeline, complete: Time) -> Claim {
         Claim {
             group: timeline.group,
@@ -113,7 +122,7 @@ pub struct Shipment {
     pub time: Time,
     /// The times at which the group reached the uploaded revisions.
     pub marks: Vec<Mark>,
-    /// Whether some of the `marks` were dropped during an outage.
+    /// Whether some of the `marks` were dropped to save memory during an outage of the bucket.
     pub is_thinned: bool,
     /// Whether the base of this upload's chain is still uploading.
     pub lacks_base: bool,
@@ -133,7 +142,8 @@ impl Shipment {
         position
     }
 
-    /// Returns the object's name and header. `from` is the revision that a slice follows, or at which a base is compacted.
+    /// Returns the object's name and header. For a slice, `from` is the revision after which its changes begin. For a base, it is the
+    /// group's compacted revision.
     fn name_and_header(&self, kind: Kind, from: i64) -> (Piece, Header) {
         let (revision, index) = self.cut.end();
         let header = Header {
@@ -183,26 +193,26 @@ impl Archive {
                 index: position.index,
             });
         }
-        position.advance(
-            piece,
-            self.put(piece, &header, shipment.bytes, &|out| {
-                shipment.cut.write_slice(out)
-            })?,
-        );
+        let uploaded_bytes = self.put(piece, &header, shipment.bytes, &|out| {
+            shipment.cut.write_slice(out)
+        })?;
+        position.advance(piece, uploaded_bytes);
         position.settings_sum = header.settings_sum;
         Ok(())
     }
 
-    /// Erases the folder of a permanently deleted group again, if this shipment has arrived after the folder's erasure:
+    /// Cleans up after an upload that has raced with the permanent deletion of its group:
     /// 1. The upload of the shipment starts.
     /// 2. The group is permanently deleted, and its folder is erased.
     /// 3. The upload finishes, and leaves an object in the folder.
     ///
-    /// An object that is older than the shipment shows that the folder was not erased. The call then erases nothing.
+    /// The call erases the folder again if it holds only this shipment and later objects. An older object shows that step 2 has not
+    /// happened, so the folder then stays.
     pub fn retract(&self, shipment: &Shipment) -> Result<(), Error> {
         let objects: Vec<Listed> = self.list(&group_folder(shipment.timeline.group), None)?;
-        // An object counts as later only if both its time and its end are later. The time alone is not enough: if this node's clock
-        // is behind, older objects have later times too.
+        // An object with the shipment's time belongs to the shipment. Any other object counts as later only if both its time and its
+        // end (timeline, revision, log index) are later. The time alone is not enough: if this node's clock is behind, older objects
+        // have later times too.
         let shipment_end = (shipment.timeline, shipment.cut.end());
         let is_shipment_or_later = |Listed { name, .. }: &Listed| {
             name.time == shipment.time

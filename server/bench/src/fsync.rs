@@ -137,8 +137,8 @@ fn measure(
     stop: &Stop,
     bar: &ProgressBar,
 ) -> Result<Row, BenchError> {
-    // `false` means that the directory is removed afterwards.
-    let work_dir = WorkDir::create(&args.dir, MARGIN_BYTES, false)?;
+    let keeps_files = false;
+    let work_dir = WorkDir::create(&args.dir, MARGIN_BYTES, keeps_files)?;
     if !args.allow_tmpfs {
         check_disk(&args.dir)?;
     }
@@ -152,20 +152,20 @@ fn measure(
         seconds: args.seconds,
         compaction: Compaction::Steady,
     };
-    let (log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work_dir, stop, bar)?;
+    let (shared_log, _) = append_to_log(Writes::Direct, args.payload, &plan, &work_dir, stop, bar)?;
     let files = Files::create(work_dir.path(), groups, args.payload)?;
-    let measurement = append::run(&files, &plan, stop, bar, work_dir.path())?;
+    let separate_files = append::run(&files, &plan, stop, bar, work_dir.path())?;
     Ok(Row {
         groups,
         batched: Figures {
-            appends_per_fsync: log.appends_per_fsync,
-            appends_per_s: log.appends_per_s,
-            latency_us: log.latency_us,
+            appends_per_fsync: shared_log.appends_per_fsync,
+            appends_per_s: shared_log.appends_per_s,
+            latency_us: shared_log.latency_us,
         },
         unbatched: Figures {
             appends_per_fsync: Figure(1.0),
-            appends_per_s: Figure(measurement.appends_per_s()),
-            latency_us: Latency::of(&measurement.latency),
+            appends_per_s: Figure(separate_files.appends_per_s()),
+            latency_us: Latency::of(&separate_files.latency),
         },
     })
 }

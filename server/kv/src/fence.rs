@@ -9,9 +9,10 @@
 //! 2. the node resumes, and accepts a put for `orders` before it has the new records;
 //! 3. the deleted group commits the put, so the new group `orders` lacks an acknowledged write.
 //!
-//! A command therefore carries the name to which it was addressed, and the group checks that name when it applies the entry. Only
-//! a group with a fence makes this check. A release that does not know fences stops applying entries at the first fence, so
-//! replicas never disagree.
+//! A command therefore carries the name to which it was addressed, and the group checks that name when it applies the entry.
+//!
+//! A replica of an older release cannot make this check, but it never disagrees with the others. The check begins only after the
+//! group's first fence, and such a replica stops applying entries at that fence.
 
 use bytes::{Buf, Bytes};
 use multiraft_proto::kv_command::{Fence, Fencing};

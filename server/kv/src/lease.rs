@@ -1,12 +1,14 @@
 //! Leases: sets of keys that are deleted together when their owner does not renew the lease within its TTL.
 //!
 //! Grants, renewals and revocations go through the group's log, so every replica knows all leases. A lease's *age* is the time
-//! since its last renewal. The leader measures the ages ([`clock`]), writes them to the log for later leaders ([`checkpoint`]),
-//! and proposes the expiry of overdue leases.
+//! since its last renewal, without the periods in which the group had no leader. The leader measures the ages ([`clock`]), writes
+//! them to the log for later leaders ([`checkpoint`]), and proposes the expiry of overdue leases.
 //!
 //! An expiry entry names the newest renewal that the leader knew, and does nothing if a newer renewal has been applied. Without
-//! this rule: 1. a lease is overdue, and the leader proposes its expiry; 2. a renewal is applied before that entry; 3. the client
-//! was told that its lease is alive, but its keys are deleted.
+//! this rule:
+//! 1. A lease is overdue, and the leader proposes its expiry.
+//! 2. A renewal is applied before that entry, so the client is told that its lease is alive.
+//! 3. The expiry is applied, and deletes the lease's keys.
 
 pub(crate) mod checkpoint;
 pub(crate) mod clock;
@@ -25,8 +27,8 @@ const LEASE_BYTES: u64 = 320;
 const ATTACHED_KEY_BYTES: u64 = 40;
 /// The memory of the first B-tree node of a lease's key set, in bytes.
 const KEY_SET_BYTES: u64 = 192;
-/// The memory estimate of a lease leaves out the cost of deleting this many of its keys. Even the smallest node has enough spare
-/// memory for their deletion.
+/// The number of keys that even the smallest node can delete with its spare memory. A lease reserves memory for a deletion only for
+/// its keys beyond this number.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
 /// The memory that a deleted key takes until its deletion is stored, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;
@@ -62,8 +64,8 @@ impl Lease {
         Duration::from_secs(self.ttl.unsigned_abs())
     }
 
-    /// Returns the TTL minus all the time since the last renewal, including periods without a leader. This is the right estimate
-    /// under a leader of an older version, which never pauses a lease's clock.
+    /// Returns the TTL minus all the time since the last renewal, including periods without a leader. A leader that runs an older
+    /// release counts those periods, so this is the right estimate under such a leader.
     pub fn remaining_without_pauses(&self) -> Duration {
         self.ttl_duration()
             .saturating_sub(self.renewed_at.elapsed())
@@ -87,6 +89,7 @@ impl Leases {
 
     /// Returns a lower bound for the remaining time of a lease. The bound is valid only if this node leads the current term.
     pub fn remaining(&self, lease: &Lease) -> Duration {
+        // A *tenure* is the period in which this node has led the group. The longest possible one gives the highest possible age.
         let age = self.clock.age(lease, self.clock.longest_tenure());
         lease.ttl_duration().saturating_sub(age)
     }
@@ -128,7 +131,7 @@ impl Leases {
         Some(lease.ttl)
     }
 
-    /// Returns the row that stores a lease. A `Setting` is a stored row that is not a key.
+    /// Returns the row that stores a lease. The store keeps everything but keys and their values in rows of the type `Setting`.
     pub fn setting(&self, id: i64) -> Option<Setting> {
         let Lease {
             ttl, renewal_index, ..

@@ -22,10 +22,10 @@ pub(super) const OPTIONAL_LIST_COLUMNS: [&str; 3] = ["policy", "port", "members"
 
 /// Renders a table with a row for each node: its state, addresses, groups, connected peers and disk usage.
 pub fn node_table(nodes: &[StatusResponse]) -> String {
+    // `fitted` hides the optional columns in this order, until the table fits the terminal.
     let optional = [
         "data", "cluster", "log", "Raft", "version", "leads", "groups", "peers up", "free",
     ];
-    // `fitted` hides the optional columns in this order, until the table fits the terminal.
     fitted(node_rows(nodes), &optional)
 }
 
@@ -73,7 +73,7 @@ pub(super) fn newest_replicas(nodes: &[StatusResponse]) -> BTreeMap<u32, &GroupS
     let mut newest: BTreeMap<u32, &GroupStatus> = BTreeMap::new();
     for replica in nodes.iter().flat_map(|node| &node.groups) {
         let newest_so_far = newest.entry(replica.group_id).or_insert(replica);
-        // A higher term wins. Within a term, a replica wins if it knows the leader, then if it knows the name, and then by size.
+        // The highest term wins. The tie-breakers are, in order: a known leader, a known name, and the larger size.
         let rank = |replica: &GroupStatus| {
             (
                 replica.term,

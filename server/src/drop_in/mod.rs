@@ -122,6 +122,7 @@ impl EtcdArgs {
             .iter()
             .try_for_each(auto_tls::SelfSigned::make)?;
         serve::raise_file_limit();
+        // A *plan* holds a new member's identity, and says how that member creates or joins the cluster.
         // The loop repeats only for a rejoin. All other outcomes stop the node and return.
         let mut rejoin_plan = None;
         loop {
@@ -149,8 +150,7 @@ impl EtcdArgs {
     }
 }
 
-/// Runs a member until it leaves its cluster. `start_plan` says how a new member creates or joins the cluster, and is `None` for
-/// a restart.
+/// Runs a member until it leaves its cluster. `start_plan` is `None` for a restart on existing data.
 ///
 /// Returns the plan for a rejoin, or `None` if the member has left its cluster and must stop.
 async fn run_member(
@@ -185,11 +185,12 @@ async fn run_member(
             return Ok(None);
         }
         failure = start_and_serve => {
-            // A member whose data directory has or had the group learns of a removal through `removed`, so its failure is final.
+            // `knows_group` means that the data directory has or had a replica. A removal would then have completed `node.removed()`
+            // above, so this failure has another cause, and is final.
             if node.knows_group() {
                 return Err(failure);
             }
-            // Without the group, a removal shows only as a failed start, so a rejoin is tried below:
+            // A member that never had a replica notices its removal only by a failed start, so a rejoin is tried below. For example:
             // 1. The first start stores the member's id, and is interrupted before it creates the group.
             // 2. A start script removes the member, and adds it again with a new id.
             // 3. This start fails, because the peers no longer list the stored id.

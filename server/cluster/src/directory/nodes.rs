@@ -208,6 +208,7 @@ impl Directory {
     /// planner then replaces their replicas even if many nodes have failed at once.
     pub(super) fn confirmed_failures(&self) -> Vec<NodeRecord> {
         self.unretired_nodes()
+            // `Health` is ordered from best to worst.
             .filter(|node| self.health(node.node_id) >= Health::Silent)
             .map(|node| NodeRecord {
                 is_confirmed_down: true,

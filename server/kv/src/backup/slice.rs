@@ -72,7 +72,8 @@ impl Cut {
             Some(changes.cloned().collect::<Vec<_>>())
         });
         let is_in_memory = changes_in_memory.is_some();
-        // A slice is possible if its changes are in memory, or if its first revision (`after + 1`) is not below the compacted one.
+        // The slice's changes must still exist: either in memory, or in the store. The store has them if the slice's first revision
+        // (`after + 1`) is at least the compacted revision.
         let slice_after = after.filter(|after| is_in_memory || *after >= group.state.compacted - 1);
         let needs_view =
             streams == Streams::SliceAndBase || (slice_after.is_some() && !is_in_memory);
@@ -137,8 +138,8 @@ impl Cut {
         out.end_with(&self.settings)
     }
 
-    /// Whether the digest of an earlier cut plus the slice's changes equals this cut's digest. A match shows that the group's
-    /// history continues the backed-up one. No compaction may lie between the two cuts.
+    /// Whether the group's history continues the backed-up history, whose digest is `earlier_digest`. In that case, adding the hashes
+    /// of the slice's changes to `earlier_digest` gives this cut's digest. The group must not have been compacted between the two.
     pub fn follows_digest(&self, earlier_digest: u64) -> io::Result<bool> {
         let mut sum = Sum(earlier_digest);
         self.each_change(|change| {
@@ -148,21 +149,21 @@ impl Cut {
         Ok(self.digest == Some(sum.0))
     }
 
-    /// Passes the changes of the slice to `take`, in order.
+    /// Passes the changes of the slice to `visit`, in order.
     pub(super) fn each_change(
         &self,
-        mut take: impl FnMut(&Change) -> io::Result<()>,
+        mut visit: impl FnMut(&Change) -> io::Result<()>,
     ) -> io::Result<()> {
         let first_revision = self.slice_after.expect("the cut has a slice") + 1;
         match &self.changes_in_memory {
-            Some(changes) => changes.iter().try_for_each(|change| take(change)),
+            Some(changes) => changes.iter().try_for_each(|change| visit(change)),
             None => self
                 .view()
                 .changes(Revision {
                     main: first_revision,
                     sub: 0,
                 })
-                .try_for_each(|change| take(&*change?)),
+                .try_for_each(|change| visit(&*change?)),
         }
     }
 

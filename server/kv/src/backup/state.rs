@@ -45,7 +45,8 @@ pub struct Imported {
     pub oversized: BTreeSet<Bytes>,
 }
 
-/// The amount by which an import raises ("bumps") the revision, as `--bump-revision` requests.
+/// How an import raises ("bumps") the revision, as `--bump-revision` requests. The new revision is
+/// `max(backup's revision, least) + amount`.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Bump {

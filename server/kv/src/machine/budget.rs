@@ -1,5 +1,8 @@
 //! Divides the state machine's memory limit among its uses, and reports the current usage.
 //!
+//! The state machine (`KvMachine`) holds the keys of all groups on a node, so each share is for all groups together, unless its
+//! description says otherwise.
+//!
 //! A *checkpoint* writes a group's in-memory changes to the on-disk store; until then they are *unstored*. A group's *index* is its
 //! in-memory map from keys to revisions, which is loaded on demand.
 //!
@@ -16,18 +19,18 @@ use super::KvMachine;
 use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
-/// Up to this memory limit, one request may delete [`MAX_DELETED_KEYS`] keys. A higher limit allows proportionally more keys. The
-/// machine gets this limit on a node with 1 GiB of `--memory`.
+/// The memory at which one request may delete [`MAX_DELETED_KEYS`] keys. Twice the memory allows twice the keys, but less memory does
+/// not lower the number. The state machine has this much memory on a node with `--memory 1GiB`.
 const MEMORY_FOR_MAX_DELETION: u64 = 512 << 20;
 
-/// The shares of the machine's memory, in bytes, and the limits for deletions that follow from that memory.
+/// The shares of the state machine's memory, in bytes, and two limits for a request that deletes keys.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Budget {
     /// Indexes of keys. The indexes of idle groups are unloaded to stay below this share.
     pub indexes: usize,
     /// Cached values.
     pub values: usize,
-    /// Unstored changes. This share bounds their soft limit. Their hard limit can be up to twice the share.
+    /// Unstored changes. `checkpoint_threshold` is at most this share, and `unstored_hard_limit` at most twice this share.
     pub unstored: usize,
     /// One group's committed entries that wait for its index to load. Above this share, the applying of entries pauses.
     pub deferred: usize,
@@ -39,7 +42,7 @@ pub(super) struct Budget {
     pub blocks: usize,
     /// The number of keys that one request may delete.
     pub deleted_keys: u64,
-    /// The memory that one deletion may take until its checkpoint.
+    /// The memory that the deleted keys of one request may take while they are unstored.
     pub deletion_bytes: u64,
 }
 
@@ -89,7 +92,7 @@ impl Budget {
     }
 }
 
-/// The machine's use of memory and disk space.
+/// The state machine's use of memory and disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Usage {

@@ -3,8 +3,10 @@
 //! The first row, the *head*, has the key and its metadata. The second row has the value. A group's in-memory index of keys can thus be
 //! built without reading the long values, of which the group may have gigabytes.
 //!
-//! In place of the value, a head has the 4-byte checksum of the whole change. Earlier releases ignore those bytes, and write heads
-//! without them.
+//! ```text
+//! head = 3 u8, size of the whole change u32, the encoded change with a 4-byte checksum in place of its value
+//! ```
+//! The checksum covers the whole change. Earlier releases ignore it, and write heads without it.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_proto::mvccpb::KeyValue;

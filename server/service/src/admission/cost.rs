@@ -19,6 +19,7 @@ impl Cost {
 
     /// Returns the cost of applying a command. One unit is 1 KiB written, 8 KiB read, 16 deletions or 2,048 key lookups.
     pub fn of_work(work: Work) -> Self {
+        // Each pair is an amount of work, and the amount that costs one unit.
         let parts = [
             (work.copied_bytes + work.deleted_bytes, 1024.0),
             (work.read_bytes, 8192.0),
@@ -26,7 +27,12 @@ impl Cost {
             // Key lookups.
             (work.looks, 2048.0),
         ];
-        Self(parts.map(|(count, unit)| count as f64 / unit).iter().sum())
+        Self(
+            parts
+                .map(|(amount, per_unit)| amount as f64 / per_unit)
+                .iter()
+                .sum(),
+        )
     }
 
     /// Returns a cost of `units` request units.
@@ -34,12 +40,12 @@ impl Cost {
         Self(units.into())
     }
 
-    /// Returns the cost of checking ("looking at") this many watchers during the delivery of watch events.
+    /// Returns the cost of a quick pass over this many watchers, for example to find those that need a progress notification.
     pub fn of_looking(watchers: usize) -> Self {
         Self(watchers as f64 / 8192.0)
     }
 
-    /// Returns the cost of waking a task for a change, and of matching the given number of watchers against their filters.
+    /// Returns the cost of waking the task that delivers a change: a fixed part, plus a part for each watcher that the task handles.
     pub fn of_waking(watchers: usize) -> Self {
         Self(1.0 / 32.0 + watchers as f64 / 512.0)
     }

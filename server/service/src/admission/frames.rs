@@ -53,9 +53,11 @@ impl Scanner {
         let skipped = bytes.len().min(self.bytes_to_skip);
         self.bytes_to_skip -= skipped;
         let rest = &bytes[skipped..];
-        let (part, rest) = rest.split_at(rest.len().min(HEAD_BYTES - self.head_bytes_received));
+        let missing_head_bytes = HEAD_BYTES - self.head_bytes_received;
+        let (part, rest) = rest.split_at(rest.len().min(missing_head_bytes));
         self.head[self.head_bytes_received..][..part.len()].copy_from_slice(part);
-        (self.head_bytes_received, *bytes) = (self.head_bytes_received + part.len(), rest);
+        self.head_bytes_received += part.len();
+        *bytes = rest;
         (self.head_bytes_received == HEAD_BYTES).then(|| {
             let head = Head::from(self.head);
             (self.head_bytes_received, self.bytes_to_skip) = (0, head.payload_bytes);

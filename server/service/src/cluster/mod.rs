@@ -1,14 +1,17 @@
 //! Connects this node to the cluster's directory, which is a Raft group that holds a record of each node and each group.
 //!
-//! A node is *enrolled* once the directory has bound the node's id to its disk. The node then keeps a copy of all records.
+//! Each node has one `Agent`, which is its client of the directory. A node is *enrolled* once the directory has bound the node's id
+//! to its disk. The agent then keeps a *local copy* of all records.
 //!
 //! ```text
 //!            ┌─ reports ──▶ leader: observes, plans, writes the directory's log ─┐
 //! every node ┤                                                                   │
 //!            └─ steward ◀── its copy of the records ◀── the leader, or any peer ◀┘
 //! ```
-//! The leader sends no commands. It writes records, and a task on each node, the [`steward`], makes the node's replicas agree
-//! with them. An [`Order`] is a request to the leader, such as an operator's request to create a group.
+//! The directory's leader sends no commands to the nodes; it only writes records. A task on each node, the [`steward`], makes the
+//! node's replicas agree with those records.
+//!
+//! An [`Order`] is a request *to* that leader, such as an operator's request to create a group. `Agent::submit` sends it.
 //!
 //! This module has the timers and the network calls. The decision logic is in [`multiraft_server_cluster::internal`].
 
@@ -56,7 +59,7 @@ use crate::spawning::SpawnBoxed;
 
 /// How long an order is retried while the directory has no reachable leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a read waits for the leader's response, and how long the local copy may take to reach the revision in a response.
+/// The limit for two waits: for the result of a read-only order, and for the local copy to receive the changes of any order.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -65,7 +68,8 @@ pub(crate) struct Agent {
     node: NodeParts,
     /// The connections to other nodes.
     pub links: Links,
-    /// Finds the group ids that must not be assigned again. The directory forgets its latest ids if all disks are reset to older copies.
+    /// Prevents the reuse of a group id that the directory has assigned and then forgotten. The directory forgets its latest ids if
+    /// all disks are reset to older copies.
     used_ids: Option<Arc<dyn used_ids::UsedIds>>,
     /// Set while this node leads the directory.
     leading: Mutex<Option<Arc<Leader>>>,
@@ -75,14 +79,13 @@ pub(crate) struct Agent {
     update_queued: Notify,
     /// Wakes the steward for replicas that were started manually.
     new_replicas: Notify,
-    /// The start time and the result of the last read barrier, an empty order that brings the local copy up to date. Concurrent
-    /// callers of [`Self::await_current_records`] share one barrier.
+    /// The start time and the result of the last read barrier, which is an empty order that brings the local copy up to date.
     last_barrier: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
     ///
-    /// The mutex also guards the last claim on this node. A claim reserves the node for one procedure that enrols several nodes at once.
+    /// The value is the last claim on this node. A procedure that enrols several nodes at once first reserves ("claims") each of them.
     enrolling: tokio::sync::Mutex<Option<Claim>>,
 }
 
@@ -125,14 +128,16 @@ impl Agent {
 
     /// Spawns the agent's tasks. The tasks that need the directory start once the node is enrolled.
     pub fn spawn(self: &Arc<Self>, tasks: &mut JoinSet<()>) {
-        // The first task saves the copy of the records to a file. The second exports stopped replicas before they are discarded.
+        // This task saves the local copy to a file.
         tasks.spawn_boxed(Arc::clone(self.records()).keep_saved());
+        // This task writes a stopped replica to a file before its deletion, because it may hold the last copy of a write.
         tasks.spawn_boxed(Arc::clone(self).export_stopped_replicas());
         let agent = Arc::clone(self);
         tasks.spawn_boxed(async move {
             agent.join().await;
             agent.wait_until(|| agent.is_enrolled()).await;
-            // Tell the engine that the directory now manages its replicas.
+            // An *outcast* is a replica that was excluded from its group. This call makes the Raft engine stop such a replica and keep
+            // its data, because the directory decides when the replica is deleted.
             agent
                 .records()
                 .keep_outcasts_if_enrolled(agent.node.host.supervision());
@@ -150,7 +155,7 @@ impl Agent {
         self.node.gate.backend().records()
     }
 
-    /// Returns all records in the local copy.
+    /// Returns all records in the local copy, which are those written since revision 0.
     fn all_records(&self) -> Records {
         self.records().read().since(0)
     }
@@ -227,10 +232,10 @@ impl Agent {
     /// Sends an order to the directory's leader. Returns when the local copy contains the result.
     pub async fn submit(&self, order: Order) -> Result<Outcome, Status> {
         self.check_enrolled()?;
-        let (order, started_at) = (SubmitRequest { order: Some(order) }, Instant::now());
+        let (request, started_at) = (SubmitRequest { order: Some(order) }, Instant::now());
         let outcome = loop {
             let submitted = match self.records().recent_leader_contact() {
-                Some(contact) => self.submit_to(contact.leader, order.clone()).await,
+                Some(contact) => self.submit_to(contact.leader, request.clone()).await,
                 None => Err(no_leader()),
             };
             match submitted {
@@ -243,12 +248,13 @@ impl Agent {
                 submitted => break submitted?,
             }
         };
-        // `position` returns the version of the records. The local copy must reach the version that contains the order's changes.
+        // The cluster's record carries the version of all records, which `position` extracts. The local copy must reach the version
+        // that contains the order's changes.
         let cluster_after_order = outcome.changed.as_ref().and_then(|changed| changed.cluster);
-        let result_position = position(&cluster_after_order.unwrap_or_default());
+        let result_version = position(&cluster_after_order.unwrap_or_default());
         let has_result = || {
             self.cluster()
-                .is_ok_and(|own| position(&own) >= result_position)
+                .is_ok_and(|local| position(&local) >= result_version)
         };
         timeout(READ_TIMEOUT, self.wait_until(has_result)).await.map_err(|_| {
             Status::unavailable("the directory has done it, but this node has not received the records yet: try again")
@@ -290,7 +296,7 @@ impl Agent {
         result
     }
 
-    /// Returns the cluster's state from the directory's leader, or from the local copy if the leader does not respond.
+    /// Returns the cluster's state (a *survey*) from the directory's leader, or from the local copy if the leader does not respond.
     pub async fn survey(&self) -> Result<SurveyResponse, Status> {
         self.check_enrolled()?;
         let outcome = self.submit_read(Order::Survey(SurveyRequest {})).await;

@@ -1,10 +1,19 @@
 //! Parses the comparisons and requests of `kv txn`. Their words are either unquoted ("bare") or quoted as in etcdctl.
 //!
-//! Releases of multiraft up to 0.3.0 took every character literally, including quotes. An argument that they accepted is
-//! **ambiguous** if etcdctl or this parser reads it differently. For example, `put "a" b` wrote the key `"a"` with its quotes, and now
-//! writes the key `a`. For an ambiguous argument, a note on standard error says how this parser has read it.
+//! ```text
+//! comparison   TARGET(KEY) OPERATOR OPERAND        version(owner) = 0
+//! request      put KEY VALUE                       put owner me
+//!              get|del KEY [--prefix|--from-key]   get jobs/ --prefix
+//!              get|del "KEY" END                   del "a" "z"
+//! ```
 //!
-//! The functions `parse_compare` and `parse_request` print that note. The `read_*` functions do the parsing, and print nothing.
+//! The *old syntax* (multiraft up to 0.3.0) took every character literally. For example, `put "a" b` wrote the key `"a"` with its
+//! quotes, whereas this parser writes the key `a`. An argument is *ambiguous* if both of these hold:
+//! - The old syntax accepted it, so existing scripts may contain it.
+//! - This parser or etcdctl gives it another meaning than the old syntax did.
+//!
+//! For an ambiguous argument, `parse_compare` and `parse_request` print a note on standard error that states the chosen meaning.
+//! The `read_*` functions do the parsing, and print nothing.
 //!
 //! Invariants:
 //! - A word with malformed quotes stays literal.
@@ -26,7 +35,8 @@ const COMPARISON_QUOTES: &[char] = &['"', '\'', '`'];
 const REQUEST_QUOTES: &[char] = &['"', '\''];
 /// The comparison operators. The first match wins, so `<=` must come before its prefix `<`.
 const OPERATORS: [&str; 7] = ["==", "!=", "<=", ">=", "=", "<", ">"];
-/// The flags of `etcdctl put`, which this parser does not support. They are an error after a quoted value, and part of a bare one.
+/// The flags of `etcdctl put`, which this parser does not support. After a quoted value, such a flag is an error.
+/// After a bare value, it is part of that value.
 const PUT_FLAGS: [&str; 4] = ["--lease", "--prev-kv", "--ignore-value", "--ignore-lease"];
 
 // The error messages for malformed arguments.
@@ -105,9 +115,9 @@ fn in_backticks(bytes: &[u8]) -> String {
 fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
     let (target_name, rest) = text.split_once('(').ok_or(COMPARISON_FORM)?;
     let (key, rest) = split_compared_key(rest).ok_or(COMPARISON_FORM)?;
-    let split =
+    let split_at_operator =
         |operator: &'static str| Some((operator, rest.trim_start().strip_prefix(operator)?));
-    let operator_and_operand = OPERATORS.into_iter().find_map(split);
+    let operator_and_operand = OPERATORS.into_iter().find_map(split_at_operator);
     let (operator, operand) = operator_and_operand.ok_or(COMPARISON_FORM)?;
     let (target_name, operand) = (
         target_name.trim(),
@@ -116,20 +126,20 @@ fn read_compare(text: &str) -> Result<Parsed<Compare>, String> {
     let target = target_named(target_name)?;
     let (api_operand, operand_text) = read_operand(target, operator, &operand)?;
 
-    // Releases up to 0.3.0 did not have these operators, and read their second character as part of the operand.
+    // The old syntax lacked these operators: it read `value(k) <= 5` as the operator `<` with the operand `= 5`.
     let is_new_operator = matches!(operator, "==" | "<=" | ">=");
     let is_ambiguous = if target == CompareTarget::Value {
         key.is_ambiguous || operand.is_ambiguous || is_new_operator
     } else {
-        // Those releases accepted only an old operator with a bare decimal number here, so nothing else can be ambiguous.
-        let was_accepted = !operand.is_quoted && !is_new_operator;
-        let decimal = parse_number(&operand, 10).filter(|_| was_accepted);
+        // The target is numeric. The old syntax then required a bare decimal number, so only such an operand can be ambiguous.
+        let has_old_form = !operand.is_quoted && !is_new_operator;
+        let old_operand = parse_number(&operand, 10).filter(|_| has_old_form);
         // etcdctl prints lease ids in hexadecimal, so the user may have meant that base. A single digit is the same in both bases.
         let may_be_hexadecimal =
             |number: i64| target == CompareTarget::Lease && number.unsigned_abs() > 9;
-        decimal.is_some_and(|number| key.is_ambiguous || may_be_hexadecimal(number))
+        old_operand.is_some_and(|number| key.is_ambiguous || may_be_hexadecimal(number))
     };
-    // Earlier releases rejected these abbreviations, so an argument that uses one is never ambiguous.
+    // The old syntax rejected these abbreviations, so an argument that uses one is never ambiguous.
     let is_short_name = matches!(target_name, "val" | "ver" | "c" | "m");
     let note = format!(
         "compares the key {} by `{operator}` with {operand_text}",
@@ -182,7 +192,7 @@ fn target_named(name: &str) -> Result<CompareTarget, String> {
 
 /// Returns the operand for etcd's API, and its description for the note.
 ///
-/// The API has no `<=` and `>=`, so they become `<` and `>` with the next higher or lower operand.
+/// The API has no `<=` and `>=`, so the operand is adjusted: `<= 5` becomes `< 6`, and `>= 5` becomes `> 4`.
 fn read_operand(
     target: CompareTarget,
     operator: &str,
@@ -195,6 +205,7 @@ fn read_operand(
         CompareTarget::Mod => TargetUnion::ModRevision,
         CompareTarget::Lease => TargetUnion::Lease,
     };
+    // A quoted lease id is hexadecimal, as in etcdctl. A bare one is decimal if possible, as in the old syntax.
     let given_number = match target {
         CompareTarget::Lease if operand.is_quoted => parse_number(operand, 16),
         CompareTarget::Lease => parse_number(operand, 10).or_else(|| parse_number(operand, 16)),
@@ -274,8 +285,8 @@ fn read_put(text: &str) -> Result<Parsed<Request>, String> {
     };
     // A quoted key without a value is an error. `split_bare_key` would otherwise split it at a space inside the quotes.
     let is_only_key = matches!(split_quoted(text, REQUEST_QUOTES), Some((_, "")));
-    let split = split_quoted_word(text).or_else(split_bare_key);
-    let (key, rest) = split.filter(|_| !is_only_key).ok_or(REQUEST_FORM)?;
+    let key_and_rest = split_quoted_word(text).or_else(split_bare_key);
+    let (key, rest) = key_and_rest.filter(|_| !is_only_key).ok_or(REQUEST_FORM)?;
     let is_flag = |word: &str| PUT_FLAGS.iter().any(|flag| word.starts_with(flag));
     if split_quoted_word(rest.trim_start()).is_some_and(|(_, after)| is_flag(after.trim_start())) {
         return Err("a put in a transaction takes no flags".to_owned());
@@ -304,7 +315,10 @@ fn read_range(
     build_request: fn(Bytes, Bytes) -> Request,
 ) -> Result<Parsed<Request>, String> {
     let is_range_flag = |word: &str| matches!(word, "--prefix" | "--from-key");
-    // A range flag may be the first or the last word. `flag_or_end` is that flag, or else the text after a quoted key.
+    // `flag_or_end` determines the range:
+    // - `--prefix a` or `a --prefix`: it is the flag, which may be the first or the last word.
+    // - `"a" z`: it is the text after the quoted key.
+    // - Otherwise it is empty, and the whole text is the key.
     let (key, flag_or_end) = match (text.split_once(' '), text.rsplit_once(' ')) {
         (Some((flag, key)), _) | (_, Some((key, flag))) if is_range_flag(flag) => {
             (Word::whole(key.trim(), REQUEST_QUOTES), flag)

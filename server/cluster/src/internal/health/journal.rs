@@ -88,6 +88,7 @@ impl Topic {
             Self::CutOff => &with_quorum() & &verdicts.cut_off,
             Self::CatchingUp => verdicts.catching_up(),
             Self::FailingCalls => verdicts.failing_calls.keys().copied().collect(),
+            // The map lists, for each leader, the groups whose quorum needs a voter with a full disk.
             Self::RefusedPuts => verdicts
                 .needing_full_voter_by_leader
                 .values()
@@ -185,8 +186,8 @@ impl Journal {
         }
     }
 
-    /// Adds a change for each topic whose groups differ from the logged ones. A topic that has or just had groups is compared only
-    /// once per `SUMMARY_PERIOD`.
+    /// Adds a change for each topic whose groups differ from the logged ones. An empty topic is compared in each step, so a new problem
+    /// is logged at once. Further comparisons are `SUMMARY_PERIOD` apart, until the topic has stayed empty.
     fn compare_groups(&mut self, now: Duration, verdicts: &Verdicts, changes: &mut Vec<Change>) {
         for topic in Topic::ALL {
             let (logged, next_comparison_at) = self.topics.entry(topic).or_default();

@@ -25,8 +25,9 @@ pub fn add_conflicts<'a>(
         }
         problem
     });
-    let index = problems.partition_point(|problem| problem.health() > Health::Damaged);
-    problems.splice(index..index, described);
+    let after_worse_problems =
+        problems.partition_point(|problem| problem.health() > Health::Damaged);
+    problems.splice(after_worse_problems..after_worse_problems, described);
 }
 
 /// Returns the problems that a node has detected in its own data: a conflict with another history, or a rollback, in which its
@@ -35,6 +36,7 @@ pub(super) fn of_node(node: &Node) -> Vec<Problem> {
     let id = node.node_id;
     let new_problem = |state: &str, cause: String, advice: &str| {
         let title = format!("Node {id} {state}");
+        // `about` attributes the problem to the node. The remedy has no shell command.
         about(
             id,
             problem(Health::Damaged, title, cause, vec![remedy(advice, "")]),

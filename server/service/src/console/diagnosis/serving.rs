@@ -4,7 +4,7 @@
 //! a piece of advice with a shell command, which may be empty. `about` attributes a problem to a node.
 //!
 //! A node's `silence` is the reason why it does not respond, and is empty if it does. A problem's [`Health`] value only gives its
-//! severity, whatever the name of the variant.
+//! severity. This module uses `Degraded` (low), `Quota` (medium, and unrelated to quotas here) and `Damaged` (high).
 
 use std::collections::BTreeMap;
 
@@ -121,8 +121,9 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
 /// Returns a problem for each group whose calls keep failing at a node. `name` looks up a group's name by its id.
 pub(super) fn failing(nodes: &[Node], name: impl Fn(u32) -> Option<String>) -> Vec<Problem> {
     let responding = nodes.iter().filter(|node| node.silence.is_empty());
-    let all = responding.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
-    let problems = all.take(MAX_LISTED).map(|(node, group)| {
+    let failures =
+        responding.flat_map(|node| node.failing.iter().map(|group| (node.node_id, group)));
+    let problems = failures.take(MAX_LISTED).map(|(node, group)| {
         let title = format!(
             "{} keeps failing at node {node}",
             label(group.group_id, &name(group.group_id).unwrap_or_default())

@@ -1,8 +1,10 @@
 //! Delays client calls while a node that acts as an etcd member is starting. Such a node serves a single group.
 //!
-//! The `Gate` is the entry point through which calls reach a group. The startup is complete once the member has caught up with its
-//! group, and it then stays complete. As in etcd, a call that arrives earlier waits up to its own deadline, even if the group is not
-//! on the node yet.
+//! The `Gate` is the entry point through which calls reach a group. Its `mode().member()` is `Some` only on such a node.
+//!
+//! The startup is complete once the member has caught up with its group. The `OnceCell` in the field `startup_complete` records that
+//! event, so a later lag delays no calls here. As in etcd, a call that arrives during the startup waits up to its own deadline, even
+//! if the group is not on the node yet.
 
 use std::time::Duration;
 
@@ -54,18 +56,21 @@ impl<B: Backend> Gate<B> {
             && self.node().is_some_and(|node| is_unpromoted(node.get()))
     }
 
-    /// Gives the group a random key for signing auth tokens, if it still has the blank placeholder key of a restored database.
-    /// The key is read after the entry at index `needed` is applied.
-    pub(crate) async fn replace_blank_key(&self, needed: Index) -> Result<(), Status> {
+    /// Gives the group a random key for signing auth tokens, if it has only a placeholder (the *blank* key). A group that was restored
+    /// from an etcd snapshot starts with that placeholder.
+    ///
+    /// The node calls this after the startup, and before it issues a token. The key is read once the entry at `read_index` is applied.
+    pub(crate) async fn replace_blank_key(&self, read_index: Index) -> Result<(), Status> {
         let group = EtcdMember::GROUP;
-        // `ask` runs the query on a blocking thread. `ask_auth` gives it the group's auth rules.
+        // `ask` runs the closure on a blocking thread. `rules` is the group's auth state, which includes the signing key.
         let blank_key_query = self.ask(group, move |machine| {
-            machine.ask_auth(group, needed, &Credentials::None, |rules, _| {
+            machine.ask_auth(group, read_index, &Credentials::None, |rules, _| {
                 Ok(rules.has_blank_key())
             })
         });
         let (_header, has_blank_key) = blank_key_query.await?;
         if has_blank_key {
+            // The command that enables authentication also sets the signing key. The node proposes that command as the user `root`.
             let change = Some(Change::Enable(AuthEnabling {
                 token_key: rand::random::<[u8; 32]>().to_vec(),
                 replaces_blank_key: true,

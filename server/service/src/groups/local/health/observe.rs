@@ -2,6 +2,9 @@
 //!
 //! That state machine decides whether the node and its replicas can serve. It gets one `Observations` value for each step, and
 //! queries further details through `Lookups`.
+//!
+//! The *directory* is the Raft group that holds a record of each node and each group. `backend.records` is this node's copy of those
+//! records, and `catalog()` reads that copy. A node is *enrolled* once the directory has a record of it.
 
 use std::collections::BTreeSet;
 
@@ -22,15 +25,13 @@ use super::host::observe_disk;
 use crate::config::Identity;
 use crate::groups::{Backend, NodeParts};
 
-// A *seat* is a machine's fixed number. Each new disk of the machine gets a new node id, which is derived from that number.
-// `SEAT_STRIDE` is the difference between those ids. Two crates define it, and they must agree.
+// A *seat* is a machine's fixed number (`--seat`). With each new disk, the machine gets a new node id that is derived from its seat.
+// The ids of one seat differ by multiples of `SEAT_STRIDE`. Two crates define that constant, and they must agree.
 const _: () = assert!(seats::SEAT_STRIDE == SEAT_STRIDE);
 
 /// Collects the observations for one step of the state machine, and drains the inputs that were queued for it.
 pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
     let backend = node.gate.backend();
-    // A node is enrolled once the directory (the group that lists all nodes and groups) has a record of it. The enrolment is
-    // confirmed while the node has recent contact with the directory's leader.
     let enrolment = if backend.records.recent_leader_contact().is_some() {
         Enrolment::Confirmed
     } else if backend.records.is_enrolled() {
@@ -76,17 +77,17 @@ impl Lookups for NodeParts {
     }
 
     fn recorded_nodes(&self) -> BTreeSet<NodeId> {
-        // Despite its name, this method returns only some of the recorded nodes: the directory's voters, and a few others.
-        // The last argument of `search_targets` selects the others. It is constant, so each call returns the same ones.
-        let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, 0);
+        // The result is a sample of the recorded nodes: the directory's voters, and a few others. The fixed seed makes each call
+        // select the same others.
+        let seed = 0;
+        let mut nodes = search_targets(&self.gate.backend().catalog(), self.about.node, seed);
         nodes.remove(&self.about.node);
         nodes
     }
 
     /// Fails until the replicas that were lost with this machine's previous disk have been replaced.
     ///
-    /// The check applies only to a node with a seat. It is skipped if the node runs without `--join` and is not enrolled, because its
-    /// cluster may then have no directory.
+    /// The check needs a seat and a directory. The cluster is known to have a directory if the node has `--join` or is enrolled.
     fn check_seat(&self) -> Result<(), Unhealed> {
         let (settings, records) = (self.gate.settings(), self.gate.backend().records());
         match settings.identity {
@@ -101,8 +102,10 @@ impl Lookups for NodeParts {
 impl HostBackend {
     /// Returns the state of a local replica. A replica that has stopped permanently counts as absent.
     pub(super) fn observe_replica(&self, group: GroupId) -> Replica {
+        // The *standing* is the replica's phase between its creation and normal service.
         let (standing, leader) = self.events.standing_and_leader(group);
-        // `fenced`: the log or the state machine has failed. `is_sealed`: the group is deleted, or was recovered without this node.
+        // The node is *fenced* after its log or its state machine has failed. A group is *sealed* once it is deleted, or has been
+        // recovered from a lost quorum without this node.
         let has_stopped = self.host.metrics().fenced.get() != 0
             || self.records.is_sealed(group, self.node_info.node);
         Replica {
@@ -119,7 +122,8 @@ impl HostBackend {
     /// Returns the groups that have no local replica, although the directory lists this node as a voter that is not being removed.
     pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
         let (local_groups, catalog) = (self.events.groups(), self.catalog());
-        // Among the directories, only the current one counts. A recovery leaves the records of former ones behind.
+        // The directory has a group record too. Its recovery creates a new group and leaves the former record behind, so only the
+        // current directory counts.
         let ordinary_groups = catalog
             .groups()
             .filter(|record| !is_directory(record.group_id));
