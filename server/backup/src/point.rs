@@ -4,7 +4,15 @@
 //! several groups.
 //!
 //! Each group's backup consists of full copies (*bases*), each followed by incremental uploads. A quorum recovery or a rollback
-//! starts a new branch of that history (a *timeline*).
+//! starts a new branch of that history (a *timeline*). Each base and each upload is one object in the bucket.
+//!
+//! The nodes also write periodic reports (*heartbeats*) to the bucket. A heartbeat has a *claim* for each of its groups: the revision
+//! at which that group's backup should end.
+//!
+//! `Tenants` is one cluster's opened backup, and `Tenants::read_point` is the entry point:
+//! 1. It lists the objects of the tenant's groups (the `history`).
+//! 2. It plans which objects the point needs, and downloads them. After a missing or unreadable object, it plans again.
+//! 3. It collects warnings about the ways in which the result may differ from the requested point.
 
 use std::sync::atomic::AtomicU64;
 
@@ -59,8 +67,7 @@ impl Tenants {
     ) -> Result<(Choice, Snapshot), Error> {
         let group = wanted.groups[wanted.groups.len() - 1];
         let mut history = self.archive.history(&wanted.groups)?;
-        // The nodes write periodic reports (heartbeats) to the bucket. Each entry (claim) states the revision at which a group's backup
-        // should end. The claims count towards `highest`, because the newest objects may be lost.
+        // The claims count towards `highest`, because the newest objects may be lost.
         let claims = wanted.groups.iter();
         let claims = claims.filter_map(|group| self.heartbeats.claims.get(group));
         let highest = (history.iter().map(|object| object.name.revision))
@@ -107,9 +114,10 @@ impl Tenants {
         objects: &[Listed<impl Stamped>],
         time: Time,
     ) -> Option<String> {
-        // The first upload is the earliest bucket timestamp (`stored`) of `objects` and of the cluster's metadata backups (`copies`).
-        let records = self.copies.iter().map(|it| it.stored);
-        let first_upload = objects.iter().map(|it| it.stored).chain(records).min()?;
+        // `copies` are the backups of the cluster's metadata. `stored` is the time of an upload by the bucket's clock.
+        let metadata_uploads = self.copies.iter().map(|copy| copy.stored);
+        let object_uploads = objects.iter().map(|object| object.stored);
+        let first_upload = object_uploads.chain(metadata_uploads).min()?;
         dates::clock_warning(objects, time, first_upload)
     }
 
@@ -122,7 +130,7 @@ impl Tenants {
         let requested_time = match point {
             Point::Newest => heartbeats.last()?,
             Point::At(time) if time > last_upload => time,
-            // The history goes on beyond this time. For a revision beyond the history, the planning reports an error.
+            // A time up to the last upload needs no warning. Neither does a revision: the planning fails if the history lacks it.
             Point::At(_) | Point::Revision(_) => return None,
         };
         let Some(complete) = complete else {
@@ -146,8 +154,11 @@ impl Tenants {
         progress: &AtomicU64,
     ) -> Result<(Plan, Snapshot, Vec<String>), Error> {
         let (archive, group) = (&self.archive, wanted.groups[wanted.groups.len() - 1]);
-        // `first_point` is the timeline and the revision of the first plan. `is_older` is set once a retry gives up that point.
-        let (mut losses, mut first_point, mut is_older) = (Vec::new(), None, false);
+        let mut losses = Vec::new();
+        // The timeline and the revision that the first successful plan has selected.
+        let mut first_point = None;
+        // Whether a retry has fallen back to an older point than the requested one.
+        let mut is_older = false;
         while losses.len() <= MAX_LOSSES {
             let read = archive
                 .plan(group, &history, wanted.point)
@@ -169,7 +180,7 @@ impl Tenants {
                 }
                 Err(error) => error,
             };
-            // Find the object that the error names. For a missing object (a hole), this is the last object before the hole.
+            // Find the object that the error names. `Hole` reports a missing upload, and names the last object before it.
             let is_cause_of_error = |object: &Listed| match &error {
                 Error::Hole { last, .. } => Moment::end_of(object.name) == *last,
                 other => other.object() == Some(&archive.path(object.name)),

@@ -56,6 +56,9 @@ impl LocalClocks {
     /// - If at least `quorum` peers are ahead, the result is the latest time that `quorum` of them have reached.
     /// - If at least `quorum` peers are behind, the result is the earliest time that `quorum` of them have not passed.
     /// - Otherwise the local time is unchanged.
+    ///
+    /// With a local time of 500 and a quorum of 2, the votes 800 and 900 give 800. The votes 100 and 200 give 200, and the votes 100
+    /// and 900 give 500.
     fn corrected_by(self, peers: &[Reading], quorum: usize) -> Duration {
         if quorum > peers.len() || peers.iter().all(|peer| self.vote_of(peer) == self.wall) {
             return self.wall;

@@ -1,8 +1,13 @@
 //! Stores the description of nodes and groups that the planner's caller provides, and keeps each node's load up to date.
 //!
-//! A change marks the affected groups and cells for the next planning round. A *cell* is a set of nodes among which a group's
-//! replicas move. A `Host` is a node's description together with its load. A group's `destination` is the set of voters that the
-//! operator has requested.
+//! The planner decides which replicas move. A *move* adds, removes or replaces one voter of a group. The caller carries out the moves,
+//! and reports the cluster's state through the `set_*` methods here. Each change marks the affected groups and cells, which the next
+//! planning round then examines.
+//!
+//! - A *cell* is a set of nodes among which a group's replicas move.
+//! - A `Host` is a node's description together with its load. It is *known* once `set_node` has described the node. Until then, it is a
+//!   placeholder for a node that some group refers to.
+//! - A group's `destination` is the set of voters that the operator has requested. It is empty without such a request.
 
 use std::collections::BTreeSet;
 
@@ -68,7 +73,7 @@ impl Planner {
                 }),
             );
         };
-        // A requested undo stays pending while the caller still reports the same move.
+        // If the planner has asked to undo a move, that request stays pending while the caller still reports the same move.
         let is_undoing = old.is_undoing && old.group.moving == group.moving;
         // The comparison below must ignore the size, so `group` gets the old size for now.
         let old_bytes = old.group.bytes;
@@ -157,8 +162,8 @@ impl Planner {
         for node in nodes {
             let host = &self.hosts[&node];
             let Some(cell) = host.cell() else { continue };
-            // The cell's *guard* detects a mass failure, in which many nodes are down at once. A node that is down counts towards
-            // a mass failure only while it has replicas, and this group may have been its first or its last.
+            // The cell's *guard* detects a mass failure by counting the nodes that are down and have replicas. This change may have
+            // given the node its first replica, or removed its last one.
             if !host.is_live() {
                 self.refresh_guard(cell);
             }
@@ -192,8 +197,8 @@ impl Planner {
         let voter_count = entry.planned_voters().count();
         let is_placed_by_operator =
             group.hold == Some(Hold::Pinned) || !group.destination.is_empty();
-        // Balancing does not divide the replicas of a *fixed* group among the zones. They count at index 0 of `replicas_by_size`.
-        // `is_essential` marks the cluster's metadata group.
+        // `replicas_by_size[n]` counts a node's replicas of groups with `n` voters, which balancing divides among the zones. A *fixed*
+        // group is exempt from that division, and counts at index 0. `is_essential` marks the cluster's metadata group.
         let is_fixed =
             group.is_essential || is_placed_by_operator || voter_count > MAX_REDISTRIBUTED_VOTERS;
         let (preferred_leader, sender) = (leader(id, group, None), sender(id, group));
@@ -212,6 +217,7 @@ impl Planner {
             if is_voter {
                 adjust_count(&mut host.current_replicas);
             }
+            // Unlike `current_replicas`, `replicas` and `bytes` assume that the group's move is complete.
             if entry.planned_voters().any(|planned| planned == node) {
                 adjust_count(&mut host.replicas);
                 adjust_count(&mut host.replicas_by_size[if is_fixed { 0 } else { voter_count }]);
@@ -316,7 +322,7 @@ impl Entry {
 /// Returns the node that probably sends the snapshot for the group's move, or `None` if no move adds a voter.
 fn sender(id: u32, group: &Group) -> Option<u32> {
     let moving = group.moving.filter(|moving| moving.to.is_some())?;
-    // A voter that is being healed is dead or has failed, so it cannot send the snapshot.
+    // A `Heal` move replaces a voter that is dead or has failed. That voter cannot send the snapshot.
     let lost_voter = moving.from.filter(|_| moving.reason == Reason::Heal);
     leader(id, group, lost_voter)
 }

@@ -1,10 +1,13 @@
 //! `cluster restore`: restores all tenants of a backup into a new cluster.
 //!
 //! A *tenant* is one key-value store as its clients see it. A restore or an import moves a tenant to a new Raft group, and its
-//! *lineage* is the list of groups that it has had. The *source* is the cluster that wrote the backup.
+//! *lineage* is the list of groups that it has had. The *source* is the cluster that wrote the backup, and the *target* is the new
+//! cluster. A cluster is identified by the id of its *directory*, the Raft group that stores a record of each group. Several clusters
+//! can keep their backups, which include those records, in one bucket.
 //!
-//! For each tenant, the restore fetches a snapshot from the backup. A `Takeover` then creates a group, fills it with the snapshot,
-//! and assigns it to the tenant. Clusters are identified by the id of their *directory*, which is their metadata group.
+//! 1. `prepare` reads the source's records from the bucket, and selects the tenants.
+//! 2. `Restore::run` fetches a snapshot of each tenant from the bucket.
+//! 3. A `Takeover` creates a group in the target, fills it with the snapshot, and assigns it to the tenant.
 
 use std::sync::Arc;
 
@@ -57,8 +60,8 @@ pub enum Outcome {
 /// A prepared restore of a whole cluster.
 pub struct Restore {
     request: Request,
-    /// The source's opened backup. `source.tenants` is a `Tenants`: one cluster's group records as its backup has them, by tenant.
-    /// `source.work(f)` calls `f` with that value on a thread that may block, because reads from the bucket are synchronous.
+    /// The source's opened backup. `source.tenants` has the source's group records, by tenant. `source.work(f)` calls `f` with
+    /// `source.tenants` on a thread that may block, because reads from the bucket are synchronous.
     pub source: Source,
     /// The groups to restore.
     pub wanted: Vec<GroupRecord>,
@@ -66,22 +69,22 @@ pub struct Restore {
     target_directory_id: u64,
     /// The target cluster's groups before the restore.
     existing_groups: Vec<GroupRecord>,
-    /// The clusters that may have purged a tenant later than the restore point. The first is the source itself, whose newest records
-    /// can be later than that point. The others are the clusters in the bucket that were active after the source had stopped.
+    /// The newest records of each cluster that may have purged a tenant after the restore point. These clusters are the source
+    /// itself, and the other clusters in the bucket that were active after the source had stopped.
     later_clusters: Vec<Arc<Tenants>>,
     /// Limits the number of groups whose snapshot is in a temporary file at the same time.
     transfers: Semaphore,
 }
 
-/// Opens the backup, and finds the tenants to restore. Unless this is a dry run, it also makes the target cluster skip the source's
-/// group ids.
+/// Opens the backup, and finds the tenants to restore. Unless this is a dry run, it also keeps the target cluster from reusing the
+/// source's group ids.
 pub async fn prepare(request: Request, location: Location) -> Result<Restore, Error> {
     let directory = Directory::connect(WHAT, &request.options).await?;
     let (target_directory_id, at) = (directory_id(&directory), request.at);
     // The target may already write its own backup to this bucket. Without `--directory`, the source is the bucket's only other cluster.
     let source = Source::open(WHAT, location, Fallback::OtherThan(target_directory_id)).await?;
-    // The backup has many versions of the directory's records. `tenants.copies` lists their objects in the bucket, the oldest first.
-    // `live_at` returns the groups that served a tenant at the time `at`, or `None` if all copies are later.
+    // `live_at` returns the groups that served a tenant at the time `at`. It returns `None` if `at` is before all `copies`, which are
+    // the backed-up versions of the records, the oldest first.
     let wanted = source
         .work(move |tenants| tenants.live_at(at))
         .await?
@@ -126,15 +129,15 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
 /// Warns if the source was itself restored from the cluster `other`, but lacks some of that cluster's tenants.
 fn warn_of_unrestored_tenants(source: &Source, other: &Tenants) {
     let (source_tenants, id) = (&source.tenants, other.archive.directory);
-    // `tenant_of` returns a group's tenant, whose identity is the same in every cluster. `of` returns the source's groups for that
-    // tenant. An empty list therefore means that `other` serves a tenant that the source has no record of.
+    // A tenant has the same identity in every cluster, so a tenant of `other` can be looked up in the source.
+    let source_groups_for = |group: &GroupRecord| source_tenants.of(tenant_of(group, id));
     let was_not_restored =
-        |it: &&GroupRecord| is_served(it) && source_tenants.of(tenant_of(it, id)).is_empty();
+        |group: &&GroupRecord| is_served(group) && source_groups_for(group).is_empty();
     let unrestored_count = other.groups().filter(was_not_restored).count();
     // A restored tenant's `tenant_directory_id` is the cluster that first created it.
     let is_restored_from_other = source_tenants
         .groups()
-        .any(|it| it.tenant_directory_id == id);
+        .any(|group| group.tenant_directory_id == id);
     if unrestored_count > 0 && is_restored_from_other {
         // `groups` formats a number of groups as text.
         let unrestored = groups(unrestored_count);
@@ -206,8 +209,8 @@ impl Restore {
         record.name.clone_from(&group.name);
         record.policy.get_or_insert_default().port = port(group);
         let tenant = |group| tenant_of(group, source.directory());
-        // `others` has the other live tenants in the newest records. The check applies only to a restore to an earlier time, because a
-        // name or a port can have changed its owner since then.
+        // `others` has the other live tenants in the newest records. It is empty for a restore of the newest state, because a name or a
+        // port can change its owner only after an earlier restore point.
         let others = source.tenants.groups().filter(|it| is_live(it));
         let others = others.filter(|it| self.request.at.is_some() && tenant(it) != tenant(group));
         for other in others {
@@ -239,8 +242,8 @@ impl Restore {
         node_index: usize,
     ) -> Result<Result<Outcome, Error>, Error> {
         let (source, permit) = (&self.source, self.transfers.acquire().await);
-        // Any timeline (branch of the group's history) may be used. If a missing or unreadable object makes the requested point
-        // unreachable, `accepts_older` restores an earlier state of the tenant instead, with a warning.
+        // `None` allows any timeline (branch of the group's history). With `accepts_older`, a missing or unreadable object leads to an
+        // earlier state of the tenant and a warning, instead of an error.
         let (timeline, accepts_older) = (None, true);
         let point = (self.request.at.map_or(Point::Newest, Point::At), timeline);
         let lineage = source.tenants.lineage(group);

@@ -17,10 +17,11 @@ pub async fn all_statuses(
     what: &'static str,
     options: &Options,
 ) -> Result<(BTreeMap<u32, StatusResponse>, BTreeSet<u32>), Error> {
-    // `known_ids` has the id of each node that the directory or a peer has mentioned. `unqueried` is a queue of (node id, API address)
-    // pairs, which stays empty if the cluster has a directory.
-    let (mut responses, mut known_ids, mut unqueried) =
-        (BTreeMap::new(), BTreeSet::new(), Vec::new());
+    let mut responses = BTreeMap::new();
+    // The id of each node that the directory or a peer has mentioned.
+    let mut known_ids = BTreeSet::new();
+    // A queue of (node id, API address) pairs. It stays empty if the cluster has a directory.
+    let mut unqueried = Vec::new();
     if let Some(directory) = Directory::if_any(what, options).await {
         known_ids.extend(directory.peers().iter().map(|peer| peer.node_id));
         let statuses = directory.statuses(&[]).await?;

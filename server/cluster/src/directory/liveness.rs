@@ -34,7 +34,7 @@ const ABSENT_AFTER: Duration = Duration::from_secs(30);
 /// What the leader has learnt from one node's reports.
 #[derive(Debug, Default)]
 pub(super) struct NodeStatus {
-    /// The last report that the node sent with a working disk. The parts about single groups have been taken out.
+    /// The last report that the node sent with a working disk. It is stored without its data on individual groups.
     last_report: Option<ReportRequest>,
     /// When `last_report` arrived. Before the first report, the time at which this leader learnt of the node.
     last_report_at: Duration,
@@ -220,8 +220,8 @@ impl Directory {
         let down_by_address = self.down_nodes_by_address();
         let down_node_at_address_of =
             |node: &NodeRecord| down_by_address.get(node.raft_address.as_str()).copied();
-        // If a node with a higher id is up at a down node's address, the down node has lost its disk and is not merely partitioned.
-        // It therefore counts as confirmed down.
+        // A down node is *replaced* if a node with a higher id is up at the same address. The replaced node has lost its disk and is
+        // not merely partitioned, so it counts as confirmed down.
         let replaced_nodes: Vec<u32> = self
             .unretired_nodes()
             .filter(|node| self.is_up(node.node_id))
@@ -236,6 +236,7 @@ impl Directory {
             let planner_node = planner::Node {
                 capacity_bytes: report.map_or(0, |report| report.capacity_bytes),
                 used_bytes: report.map_or(0, |report| report.used_bytes),
+                // The predecessor is an earlier node that had the same address.
                 predecessor: down_node_at_address_of(node).filter(|down_id| *down_id != id),
                 is_confirmed_down: node.is_confirmed_down || replaced_nodes.contains(&id),
                 ..to_planner_node(node, self.health(id), self.catalog.replicas(id))

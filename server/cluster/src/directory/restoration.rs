@@ -1,11 +1,19 @@
 //! The directory's part in restoring a backup for a tenant that has no live (not deleted) group.
 //!
 //! The directory is the Raft group that stores a record of each group. A tenant is the identity in a group's client certificates.
-//! A restore takes two steps. The first records an *import*, a new group that receives the data and serves no client yet. The
-//! second gives that group to the tenant. `replacement.rs` does the same for a tenant that has a live group.
+//! A restore takes two steps, each of which is one request:
+//! 1. The first records an *import*: a new group that receives the data, and serves no client yet.
+//! 2. The second gives the import to the tenant.
 //!
-//! The tenant may have had a group that is now deleted, may come from another cluster's directory, or may be new (a *clone*). `wanted`
-//! is the group record that the tenant should have in the end. Its tenant id is 0 for a clone.
+//! Both requests carry `wanted`, the group record that the tenant should have in the end. Its ids tell three kinds of tenant apart:
+//!
+//! | Tenant | `tenant_id` | `tenant_directory_id` |
+//! |---|---|---|
+//! | A tenant of this directory, whose group was deleted | its id | 0, which stands for this directory |
+//! | A tenant of another cluster | its id | the id of that cluster's directory |
+//! | A new tenant with a copy of the data (a *clone*) | 0 | 0 |
+//!
+//! `replacement.rs` handles a tenant that has a live group.
 
 use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::{GroupRecord, RestoreGroupRequest};
@@ -17,8 +25,8 @@ use crate::internal::tenant_of;
 use crate::record::label;
 use crate::{Change, is_live};
 
-/// An import's `predecessor` is the id of the group that it replaces. This value marks an import that replaces no group. The value 0
-/// cannot do so, because it marks a group that is not an import.
+/// The `predecessor` of an import that replaces no group. That field otherwise holds the id of the replaced group, or 0 for a group
+/// that was not imported.
 const NO_PREDECESSOR: u32 = u32::MAX;
 /// The label by which a repeated command finds the import of its earlier attempt.
 const RESTORE_LABEL: &str = "restoring";
@@ -48,12 +56,13 @@ impl Directory {
             state: State::Active.into(),
             ..request.wanted.clone().unwrap_or_default()
         };
-        // A directory id of 0 stands for this directory.
+        // The request may name this directory by its real id. The record must have 0 instead.
         if wanted.tenant_id == 0 || wanted.tenant_directory_id == self.cluster().directory_id {
             wanted.tenant_directory_id = 0;
         }
         let import = self.catalog.group(request.import_id);
-        // A repeated request finds that its group already serves the tenant, and changes nothing.
+        // A repeated request finds that its group already serves the tenant, and changes nothing. `first_revision` is the key-value
+        // revision at which the restored group starts.
         let is_done = |group: &&GroupRecord| {
             let was_restored = is_live(group) && group.predecessor == NO_PREDECESSOR;
             was_restored
@@ -87,6 +96,7 @@ impl Directory {
                     ..with_tenant_of(&wanted, import)
                 };
                 let mut change = Change::of_group(import, new);
+                // The tenant's deleted group, if there is one, gets a reference to the new group.
                 change.groups.extend(former.map(|former| GroupRecord {
                     successor: import.group_id,
                     ..former.clone()
@@ -112,11 +122,12 @@ impl Directory {
         former: &GroupRecord,
     ) -> Result<(), Status> {
         if former.state() == State::Deleted {
-            // The former group is not purged yet, so its record still has the whole policy and the CAs.
+            // A deleted group keeps its data until it is *purged*. Until then, its record has the whole policy (the tenant's settings)
+            // and the tenant's certificate authorities (CAs).
             wanted.policy = former.policy;
             wanted.authorities.clone_from(&former.authorities);
         } else if let Some(former_policy) = former.policy {
-            // The former group is purged (its data is gone). Its record keeps only the generation numbers of the newest and the
+            // The former group is purged. Its record keeps only the generation numbers of the newest and the
             // oldest valid credentials. Each rotation of the credentials starts a new generation.
             let policy = wanted.policy.get_or_insert_default();
             policy.credential_generation = policy
@@ -152,8 +163,8 @@ impl Directory {
                 "group {} has not logged its deletion: start its nodes, or repeat the deletion with --force",
                 group.group_id
             ))),
-            // This directory has not allocated the tenant id yet. A later group would get that id, and would then accept this
-            // tenant's certificates.
+            // The request names a tenant of this directory, but the directory has not allocated that id yet. A later group would get
+            // the id, and would then accept this tenant's certificates.
             None if wanted.tenant_directory_id == 0 => Err(Status::not_found(format!(
                 "this directory never had tenant {}",
                 wanted.tenant_id

@@ -2,7 +2,8 @@
 //! that request is complete. The leader's step function (`leader`) and the server's request handler call them.
 //!
 //! The *directory* is the Raft group that stores the records of all nodes and groups. Each node also keeps a *copy* of the records.
-//! A *recovery* replaces a directory that has lost its quorum, and raises its `generation`.
+//! A *recovery* replaces a directory that has lost its quorum. It raises the `generation`, and each generation has a Raft group of
+//! its own. The *cluster record* holds the generation and the revision of the records, which together are their `position`.
 
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
@@ -29,8 +30,8 @@ pub fn divergent_histories_error() -> Status {
     )
 }
 
-/// Checks that a node may lead the directory's Raft group `group`. `log` is the cluster record according to that group's log, and
-/// `copy` is the one in the node's own copy.
+/// Checks that a node may lead the directory's Raft group `group`. `log` is the cluster record that results from that group's log.
+/// `copy` is the cluster record in the node's own copy.
 ///
 /// The copy can be ahead of the log after a recovery, or after the log was rolled back. A node with such a copy must not lead, because
 /// it would give out ids and revisions a second time.
@@ -48,8 +49,10 @@ pub(super) fn check_log_is_current(
     ))
 }
 
-/// Returns the nodes that send the leader no health reports, and so get no records in response. The leader contacts these nodes to
-/// compare copies of the records. The side with the newer copy sends it to the other.
+/// Returns the nodes that the leader must contact to compare copies of the records. The side with the newer copy sends it to the other.
+///
+/// A node normally gets new records in the response to its periodic health report. The list has the nodes that are not up, and so
+/// miss that exchange.
 ///
 /// After a recovery (a `generation` above 0), the list includes the retired (permanently removed) nodes, because they may still run
 /// the former directory.
@@ -134,8 +137,8 @@ pub fn completion<'a>(
         Some(_) => Completion::DoneBeforeFence(record),
         None => Completion::Done(record),
     };
-    // A fence must be awaited if it takes something away: all clients, because the group is deleted or replaced (`is_sealed`), or
-    // the group's former names (`pending.names`).
+    // A fence must be awaited in two cases. A sealed (deleted or replaced) group must stop serving its clients. A renamed group must
+    // stop serving under its former names, which are in `pending.names`.
     let must_await_fence = record
         .pending
         .as_ref()
@@ -143,8 +146,8 @@ pub fn completion<'a>(
     Ok(match order {
         // An update without a rename needs no fence. A pending fence belongs to another order.
         Order::UpdateGroup(request) if request.name.is_none() => Completion::Done(record),
-        // `successor` is the id of the group that replaces this one, or 0 if there is none. The record no longer has the requested
-        // successor if another order has changed it since.
+        // `successor` is the id of the group that replaces this one, or 0 if there is none. A mismatch means that a later order has
+        // changed the record's successor.
         Order::ReplaceGroup(request) if request.successor != record.successor => {
             return Err(Status::aborted(format!(
                 "group {} was not replaced: another command came between",

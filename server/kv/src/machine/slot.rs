@@ -92,7 +92,7 @@ pub(super) struct Slot {
     pub pins: AtomicUsize,
     /// When the index was unloaded. The next load clears this.
     pub unloaded_at: Mutex<Option<Instant>>,
-    /// Whether the index was needed again just after it was last unloaded. Loading another group's index then does not evict this one.
+    /// Whether the index was needed again just after it was last unloaded. Such an index is not evicted to make room for another.
     pub is_thrashing: AtomicBool,
     /// The time before which failed background work on the group is not retried.
     pub paused_until: Mutex<Instant>,
@@ -102,7 +102,8 @@ pub(super) struct Slot {
     pub keys: AtomicU64,
     /// The memory of the group's unstored changes.
     pub unstored_bytes: AtomicUsize,
-    /// The memory that unloading the index would free: the index, and the stored changes that are kept for watchers.
+    /// The memory that unloading the index would free. It includes the recent changes that are already in the store, and stay in
+    /// memory only for watchers.
     pub index_bytes: AtomicUsize,
     /// The group's current *footprint*: the memory of its leases, and of its index if that is in memory.
     pub resident_bytes: AtomicU64,

@@ -82,7 +82,7 @@ impl Admin for AdminService {
         request: Request<MakeSnapshotRequest>,
     ) -> Reply<MakeSnapshotResponse> {
         let group = convert::group_id(request.into_inner().group_id)?;
-        // The status's field `snapshot` is the log index of the latest snapshot.
+        // `take_snapshot` returns the group's status, whose field `snapshot` is the log index of the latest snapshot.
         let index = self.0.take_snapshot(group).await?.snapshot.0;
         Ok(Response::new(MakeSnapshotResponse { index }))
     }

@@ -190,6 +190,7 @@ impl Given {
             config,
             tuning: Tuning {
                 backup: backup.settings()?,
+                // The memory budgets that the operator has set. The others follow the memory limit.
                 given_budgets: BUDGET_FLAGS.into_iter().filter(is_given).collect(),
                 ..Tuning::of(&args, cluster, &default_group)
             },
@@ -281,6 +282,7 @@ impl Setting {
 
     /// Returns the setting as command-line arguments. A default value and a switch that is off yield none.
     fn to_arguments(&self) -> Vec<OsString> {
+        // A switch becomes `--name` or nothing. Any other value becomes `--name=value`.
         let argument = |value: &OsString| match value.to_str().filter(|_| is_switch(&self.flag)) {
             Some("false") => None,
             Some("true") => Some(format!("--{}", self.name()).into()),

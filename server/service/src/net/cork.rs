@@ -1,5 +1,5 @@
-//! Combines all ready responses of a connection into one socket write, like `TCP_CORK`. The dispatcher wraps each client
-//! connection in this way.
+//! Combines all ready responses of a connection into one socket write, like `TCP_CORK`. Each client connection is wrapped
+//! in this way.
 //!
 //! Two effects would otherwise cause many system calls:
 //! - The `h2` library flushes after each DATA frame of a KiB or more, so a response of 2 KiB would take three writes.

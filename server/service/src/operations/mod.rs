@@ -56,7 +56,7 @@ impl Operations {
         let shipper = backup.map(|(settings, bucket)| Shipper::new(node.clone(), settings, bucket));
         Arc::new(Self {
             // The agent asks the shipper which group ids the backup contains, because those ids are already assigned.
-            agent: Agent::new(node.clone(), shipper.clone().map(|it| it as _)),
+            agent: Agent::new(node.clone(), shipper.clone().map(|shipper| shipper as _)),
             shipper,
             node,
             imports: ConcurrencyLimit::new(1),
@@ -103,7 +103,7 @@ impl Operations {
     /// Transfers a group's leadership to `to`, and waits until that node leads.
     async fn transfer_and_wait(&self, group: GroupId, to: NodeId) -> Result<GroupStatus, Status> {
         let send_request = || self.node.host.transfer_leadership(group, to);
-        self.request_until(group, send_request, |s| s.leader == Some(to))
+        self.request_until(group, send_request, |status| status.leader == Some(to))
             .await
     }
 }

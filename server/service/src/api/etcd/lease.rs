@@ -4,9 +4,11 @@
 //! - `TimeToLive` returns the remaining time by the leader's clock, rounded down. A follower asks the leader. That query adds
 //!   about 5 ms for a client that sends one request at a time.
 //! - A renewal returns the full TTL if it completes within 0.4 s. The time beyond that is rounded up to whole seconds, and
-//!   subtracted from the TTL. If no time is left, the node renews the lease again.
+//!   subtracted from the TTL: a renewal that takes 0.5 s returns 9 for a TTL of 10. If no time is left, the node renews the
+//!   lease again.
 //!
-//! Requests reach a group's log and state through the [`Gate`]. `Gate::enter` returns the request's group and credentials.
+//! Requests reach a group's log and state through the [`Gate`]. `Gate::enter` returns a gate for one call, with the request's group
+//! and credentials.
 
 use std::pin::Pin;
 use std::sync::Arc;

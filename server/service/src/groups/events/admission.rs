@@ -93,7 +93,7 @@ impl EventHub {
         node_state
             .withdrawn
             .values()
-            .filter(|it| **it == reason)
+            .filter(|withdrawal| **withdrawal == reason)
             .count()
     }
 

@@ -1,12 +1,16 @@
 //! Charges a request to its group's rate limit before it is proposed, for the estimated [`Work`] of applying it. These methods
 //! belong to the `Gate`, through which each request handler reaches a group.
 //!
-//! The estimate uses the current state, which the requests in flight can change. A request is *expensive* if its estimate is high, or
-//! if it can store more bytes than it carries. A group has only a few expensive requests in flight, and each is estimated again when
-//! it gets its concurrency permit. Without these two rules, a client could cause far more work than it is charged for:
+//! The estimate uses the current state, which the requests in flight can change. A client could thus cause far more work than it is
+//! charged for:
 //! 1. A client puts a large value.
 //! 2. Before that put is applied, thousands of puts with `ignore_value` follow. Each writes the key's value again.
 //! 3. Each of those puts was charged only for the key's earlier, small value.
+//!
+//! A request is therefore treated as *expensive* if its estimate is high, or if it can store more bytes than it carries, as those
+//! puts do. Two rules apply to an expensive request:
+//! - It needs one of its group's few concurrency permits.
+//! - Its work is estimated again once it has the permit.
 //!
 //! `docs/internals/admission.md#charging` has the limits: the maximum age of the state that an estimate uses, and the number of
 //! expensive writes in flight.
@@ -102,8 +106,8 @@ impl<B: Backend> Gate<B> {
             let cost = Cost::of_work(work);
             let unpaid = cost.beyond(paid);
             // `pay` waits for the rate limit and then charges, whereas `charge` does not wait. The request waits only if the unpaid
-            // cost is high, and exceeds what is already paid. If each small increase caused another wait, a growing group would
-            // delay the request for ever.
+            // cost is high. A further wait also requires that the estimate has more than doubled. If each small increase caused a
+            // wait, a growing group would delay the request for ever.
             if unpaid >= Cost::HEAVY && unpaid > paid {
                 permit.pay(unpaid).await?;
                 paid = cost;
@@ -124,7 +128,7 @@ impl<B: Backend> Gate<B> {
         let Some(request_limit) = reach.max_prev_kv_bytes() else {
             return Ok(());
         };
-        // `answers().most()` is the maximum response memory that one group can reserve.
+        // `answers()` is the node's memory budget for responses, and `most()` is the largest part that one group can reserve.
         let max_bytes = request_limit.min(self.answers().most());
         if work.read_bytes <= max_bytes as u64 {
             return Ok(());

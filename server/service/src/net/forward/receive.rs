@@ -1,11 +1,20 @@
 //! The receiving end of a forwarded call: verifies the client's identity, and declines calls that the local replica cannot serve.
 //!
 //! A node that cannot serve a client's call forwards it to a member of the group, over an HTTP/2 connection called a *tunnel*.
-//! The node offers the call in up to two rounds. In the first, only a healthy replica ([`Fitness::Fit`]) accepts it. If all members
-//! decline, the node offers the call again as a last resort, and a less healthy replica may accept it.
+//! That node, the *sender*, offers the call in a first round. If all members decline, it offers the call again in a last-resort
+//! round. The [`Fitness`] of a member's replica decides in which rounds the member accepts:
 //!
-//! A call is either *for any member*, as data and auth calls are, or concerns one particular member, as a status request does. The
-//! second kind is forwarded only in a cluster with a *directory*, the optional Raft group that stores the cluster's metadata.
+//! | Fitness | State of the replica | Accepts a call |
+//! |---|---|---|
+//! | `Fit` | It can serve without delay. | in both rounds |
+//! | `FullLeader` | It leads, and its disk is full. | as a last resort |
+//! | `Waiting` | It has no leader, or is catching up. | as a last resort |
+//! | `Sick` | Its disk hangs or is full. | as a last resort |
+//! | `Unable` | It is missing or unusable. | never |
+//!
+//! A call is *for any member* if every member gives the same response, as for data and auth calls. Other calls, such as a status
+//! request, concern one particular member. They are forwarded only between nodes that are enrolled (registered) in a *directory*,
+//! the optional Raft group that stores the cluster's metadata.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -78,7 +87,8 @@ impl Forwarder {
         request: &mut Request<B>,
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
-        request.extensions_mut().remove::<Arc<ResolvedCall>>(); // the cached lookup lacks the client's identity
+        // `ResolvedCall` caches the call's group and credentials. It is outdated, because the client is not identified yet.
+        request.extensions_mut().remove::<Arc<ResolvedCall>>();
         self.check_forwarded(request, method)
             .map_err(|status| with_flag(status, DECLINED))
     }
@@ -90,6 +100,7 @@ impl Forwarder {
         method: Method,
     ) -> Result<Option<GroupId>, Status> {
         self.check_same_directory(request.headers())?;
+        // A page is an HTTP endpoint, such as `/health` or `/metrics`.
         let is_page = is_group_page(request.uri().path());
         let is_admin_call = method.role().is_some();
         let is_forwardable_with_directory = method.is_etcd_api() || is_admin_call || is_page;
@@ -101,6 +112,7 @@ impl Forwarder {
         let gate = &self.node.gate;
         let certificate = self.verify_client_certificate(request)?;
         Principal::new(gate.backend().access().cloned(), certificate).identify(request)?;
+        // The authority is the host name that the client has used.
         let authority = request
             .headers()
             .get(AUTHORITY)
@@ -119,7 +131,7 @@ impl Forwarder {
                 gate.group_of(metadata, extensions)
             }
         })?;
-        // The client has connected to the group's dedicated port on the forwarding node.
+        // The client has connected to the group's dedicated port on the sender.
         if request.headers().contains_key(DEDICATED_PORT) {
             request.extensions_mut().insert(DedicatedPort(group));
         }
@@ -132,8 +144,8 @@ impl Forwarder {
         if !accepts_call(fitness, round) {
             return Err(refusal(group, fitness));
         }
-        // A stalled call is given up only if the peer can try another member, which it cannot in the last-resort round. A lock or
-        // election call is never given up, because a long wait is normal for it.
+        // A stalled call is abandoned only in the first round, in which the sender can still try another member. A lock or
+        // election call is never abandoned, because a long wait is normal for it.
         let may_be_abandoned = round == Round::First
             && method.is_for_any_member()
             && method.kind != Kind::LockOrElection;
@@ -157,8 +169,8 @@ impl Forwarder {
     /// Returns the fitness by which this node accepts or declines a call of this method.
     fn fitness_for_method(&self, group: GroupId, method: Method) -> Fitness {
         match self.fitness_given_leader_contact(group) {
-            // A replica that cannot serve data can still report on itself if it has a usable state. It counts as `Sick`, because a
-            // replica of that fitness accepts a call as a last resort.
+            // A replica that cannot serve data can still report on itself if it has loaded its state. `Sick` lets it accept such a
+            // call as a last resort.
             Fitness::Unable if !method.is_for_any_member() && self.replicas().is_ready(group) => {
                 Fitness::Sick
             }
@@ -176,7 +188,7 @@ impl Forwarder {
         self.node.host.is_drained() && self.replicas().leader(group) != Some(self.own_id())
     }
 
-    /// Returns the replica's fitness, but `Waiting` for a fit replica that cannot reach its leader. The peer then tries other members
+    /// Returns the replica's fitness, but `Waiting` for a fit replica that cannot reach its leader. The sender then tries other members
     /// instead of waiting for an election here.
     fn fitness_given_leader_contact(&self, group: GroupId) -> Fitness {
         match self.fitness(group) {
@@ -185,10 +197,10 @@ impl Forwarder {
         }
     }
 
-    /// Completes with an error when the local replica should give up a forwarded call that is still running.
-    ///
-    /// A read (`is_repeatable`) is declined once the replica is not fit, so that the peer retries it elsewhere. A write that is given
-    /// up has an unknown outcome, so it is given up only when the group also continues without this replica.
+    /// Completes with an error when the local replica should abandon a forwarded call that is still running:
+    /// - A read (`is_repeatable`) is declined once the replica is not fit, so that the sender retries it elsewhere.
+    /// - A write fails once the replica is not fit and the group continues without it. The rule is stricter, because an abandoned
+    ///   write has an unknown outcome.
     pub async fn wait_until_abandoned(&self, group: GroupId, method: Method) -> Status {
         let election_time = self.node.gate.backend().election_time();
         // The first check comes after one election timeout for a read, and after two for a write.
@@ -283,7 +295,7 @@ impl Forwarder {
     }
 }
 
-/// Returns the status that declines a forwarded call, with headers that give the peer the replica's fitness.
+/// Returns the status that declines a forwarded call, with headers that give the sender the replica's fitness.
 pub(super) fn refusal(group: GroupId, fitness: Fitness) -> Status {
     // The flags are cumulative: `LAST_RESORT` offers to serve in the second round, `SICK` marks a full or hanging disk, and `LEADS`
     // marks the leader.

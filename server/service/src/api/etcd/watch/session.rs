@@ -1,8 +1,11 @@
 //! A session serves one watch stream: it handles the client's requests, and sends the events of all its watchers.
 //!
-//! The group's [`Dispatcher`] matches changed keys against the watched ranges. Its *position* is the last revision that it has
-//! matched. A watcher without pending events waits at the dispatcher, which wakes it after a match. The watcher is then *active*:
-//! the session reads the group's history for it, and sends the events. Each watcher's `next` is the first revision that it still needs.
+//! The group's [`Dispatcher`] compares the changed keys of each revision with the watched ranges. Its *position* is the last revision
+//! that it has compared. A watcher's `next` is the first revision that the watcher still needs. Each watcher repeats this cycle:
+//! 1. The watcher waits at the dispatcher, until a key in its range changes.
+//! 2. The dispatcher wakes the watcher, which makes it *active*.
+//! 3. `send_events` reads the group's history from `next` on, and sends the events.
+//! 4. The watcher waits again once it has all events up to the position.
 //!
 //! Two limits of the group apply. The rate limit delays the session's work: `pay` charges a cost, and waits for that limit. The
 //! response budget (`Gate::answers`) bounds the memory of responses that clients have not read yet.
@@ -50,8 +53,7 @@ const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 /// The watch id of responses that concern no watcher, or all watchers.
 const NO_WATCHER: i64 = -1;
 
-/// The error that reports the end of the stream: the client has disconnected, or was sent the final status. `Session::end` always
-/// returns this error, so a value that is mapped over its result only satisfies the type checker.
+/// The error that reports the end of the stream: the client has disconnected, or was sent the final status.
 struct Ended;
 
 /// The outcome of reading changes from the store.
@@ -314,11 +316,11 @@ impl<B: Backend> Session<B> {
         }
     }
 
-    /// Sends some events to the watchers that are most behind, and then to those that are least behind, so that a long catch-up does
-    /// not hold back the other watchers. Returns whether more events are ready, so that the caller should call again without waiting.
+    /// Sends one chunk of events to the watchers that are most behind, and one to those that are least behind. The second chunk keeps
+    /// a long catch-up from holding back the other watchers.
     ///
-    /// If the replica's state was replaced by an older state, a watcher can need revisions that the replica does not have yet. The
-    /// result is then false, and the session waits until those revisions arrive through the log.
+    /// Returns whether more events are ready. The result is false if the watchers need revisions that the replica does not have yet,
+    /// which happens after its state was replaced by an older one. The session then waits until the log brings those revisions.
     async fn send_events(&mut self) -> Result<bool, Ended> {
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
@@ -375,17 +377,20 @@ impl<B: Backend> Session<B> {
         self.send(self.response(NO_WATCHER, self.position)).await
     }
 
-    /// Sends the changes from revision `from` on to the active watchers. Returns whether the caller may call again at once. That
-    /// is false only if the replica does not have revision `from` yet, and true also after a wait for the response budget.
+    /// Sends one chunk of changes, starting at revision `from`, to the active watchers. If the response budget is exhausted, this
+    /// method sleeps, and leaves the rest to the next call.
+    ///
+    /// Returns false only if the replica does not have revision `from` yet, so that an immediate retry would be useless.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
         let group = self.group;
+        // A new watcher that starts at a past revision needs the *compaction check*: it must be cancelled if that revision is
+        // compacted. Any other watcher may continue with compacted changes, as long as they are still in memory.
         let needs_compaction_check = self
             .watchers
             .active(from, from)
             .any(|(_, watcher)| watcher.needs_compaction_check);
         let machine = self.gate.backend().machine();
-        // `changes_now` fails if `from` is compacted. `rest_now` also returns compacted changes that are still in memory, so that a
-        // watcher that has begun to receive events can continue.
+        // `changes_now` reads with the compaction check, and `rest_now` without it.
         let from_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
@@ -411,7 +416,7 @@ impl<B: Backend> Session<B> {
                     self.wait_for_budget().await?;
                     return Ok(true);
                 }
-                Err(status) => return self.end(status).await.map(|()| false), // always `Err(Ended)`
+                Err(status) => return self.end(status).await.map(|()| false), // `end` always fails, so `false` is unused
             }
         };
         match read {
@@ -479,8 +484,8 @@ impl<B: Backend> Session<B> {
         self.gate.ask_on(Lane::Watches, group, read).await
     }
 
-    /// Ends the streams whose clients have stopped reading, and sleeps while other clients read their responses and so free the
-    /// budget.
+    /// Ends the streams whose clients have stopped reading, which frees their part of the response budget. Then sleeps for a random
+    /// time, in which the remaining clients can read their responses.
     async fn wait_for_budget(&self) -> Result<(), Ended> {
         self.dispatcher.backlogs.evict_unread();
         tokio::time::sleep(MAX_BUDGET_BACKOFF.mul_f64(rand::random())).await;
@@ -499,8 +504,8 @@ impl<B: Backend> Session<B> {
         read_had_compaction_check: bool,
         compacted: i64,
     ) -> Result<(), Ended> {
-        // A read with the compaction check fails even if the changes are still in memory. It cancels only the watchers that need the
-        // check, because the others may still be served. A read without the check fails only if the changes are gone, and cancels all.
+        // After a read with the compaction check, the changes may still be in memory. Only the watchers that need the check are then
+        // cancelled. After a read without the check, the changes are gone, and all watchers at `from` are cancelled.
         let affected = self
             .watchers
             .active(from, from)
