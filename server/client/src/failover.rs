@@ -87,6 +87,7 @@ impl Failover {
             endpoint, status, ..
         } = &mut failure
         {
+            // An equal earlier failure is removed, and its endpoints are prepended to the new failure's `endpoint`.
             self.failures.retain(|earlier| match earlier {
                 Error::Status {
                     endpoint: earlier_endpoints,

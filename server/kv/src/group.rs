@@ -123,7 +123,8 @@ pub(crate) struct Group {
     eviction_cursor: Option<Box<[u8]>>,
     /// The size of the values that this group's index caches.
     cached: GroupCachedBytes,
-    /// The state in which the members last compared their checksums; `None` if there was no comparison since the group was opened.
+    /// The state at the last comparison of the members' checksums, which detects corruption. `None` if the state was loaded from the
+    /// store or a snapshot, and has not been compared since then.
     compared_version: Option<Version>,
 }
 
@@ -185,8 +186,11 @@ impl Group {
     ) {
         let compacted = self.state.compacted;
         let mut new_change = None;
+        // The closure gets the key's current index entry, and returns the entry that replaces it. A deleted key keeps its entry for
+        // its history, but is not live.
         let old_key = self.keys.record(name, |key| {
             let kv = make_kv(key.filter(|key| key.is_live()));
+            // Each change stores the revision of its key's previous change, or zero if there is none.
             let previous = key.map_or_else(Revision::default, |key| {
                 key.predecessor_for_next_change(compacted)
             });
@@ -203,6 +207,7 @@ impl Group {
             self.activity.puts += 1;
             self.cached.add(&change);
         }
+        // Lease id 0 means no lease.
         let (old_lease, old_change) = old_key.map_or((0, None), |key| (key.lease, key.change));
         if let Some(old_change) = &old_change {
             self.cached.subtract(old_change);
@@ -292,8 +297,8 @@ impl Group {
 
     /// Returns the hash by which members compare their states: a hash of `Self::swept_digest` and the revisions.
     ///
-    /// The hash is equal on all members after the same entry, whatever the
-    /// progress of their sweeps. During a sweep the call visits every key that the sweep has not reached.
+    /// The hash is equal on all members after the same entry, whatever the progress of their sweeps. During a sweep, the call is slow:
+    /// it visits every key that the sweep has not reached.
     pub fn fingerprint(&self) -> u32 {
         self.swept_digest().fingerprint(self.state)
     }
@@ -362,7 +367,7 @@ impl Group {
         if start.is_none() {
             self.sweep_target = compacted;
         }
-        // The step counts as an edit, so that a checkpoint stores its result.
+        // The group is marked as modified, so that a checkpoint stores the step's result.
         self.unstored.record_edit();
         let obsolete_changes = &mut self.obsolete_changes;
         self.sweep_cursor =
@@ -385,7 +390,7 @@ impl Group {
     }
 
     /// Evicts the cached values of the next few keys, whether recently used or not; a later read caches them again. Returns true
-    /// if the pass over the group's keys has ended: it has reached the last key, or no cached value is left.
+    /// if the eviction has reached the last key, or if no cached value is left.
     pub fn evict_values(&mut self) -> bool {
         let start = self.eviction_cursor.take();
         let (last_key, values) = self.keys.take_changes(start.as_deref(), STEP_KEYS);

@@ -56,8 +56,8 @@ impl Ranges {
         self.end_by_start.insert(start, end);
     }
 
-    /// Whether the set contains every key of a request's range, which has the form that [`Self::add`] takes. If `range_end` is not
-    /// after `key`, only `key` is checked.
+    /// Whether the set contains every key of a request's range, which has the form that [`Self::add`] takes. For an empty range,
+    /// whose end is not after `key`, only `key` is checked.
     pub fn contains(&self, key: &[u8], range_end: &[u8]) -> bool {
         let Some((_, end)) = self.last_range_starting_at_or_before(key) else {
             return false;

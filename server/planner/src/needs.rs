@@ -3,8 +3,12 @@
 //!
 //! Moves that free disk space or balance the load are decided per node, in `disk` and `balance`.
 //!
-//! A node's `Wish` is the state that the operator wants it to have. A group's `destination` is the set of voters that the operator
-//! has requested, and is empty without a request. A voter's *zone peers* are the group's other voters in its zone.
+//! The entry point is `GroupCheck::needs`. It uses these terms:
+//! - A node's `Wish` is the mode that the operator has set: active, in maintenance, leaving, or retired (permanently removed).
+//! - A node is *live* if it is up and not retired, and *down* otherwise. It is *dead* once it has been silent for a long time.
+//! - A node is *staying* if it is in maintenance, or if it is active and not dead.
+//! - A group's `destination` is the set of voters that the operator has requested. It is empty without a request.
+//! - A voter's *zone peers* are the group's other voters in its zone. With voters in the zones A, A and B, they number 1, 1 and 0.
 
 use std::cmp::Reverse;
 
@@ -13,7 +17,7 @@ use crate::disk::FreeSpace;
 use crate::host::Host;
 use crate::{Group, Planner, Reason, Wish};
 
-/// The limit on a target node's zone peers that admits every zone.
+/// The value of `max_zone_peers` that sets no limit, so that the target node may be in any zone.
 const ANY_ZONE_PEERS: usize = usize::MAX;
 
 /// One group, with the context that is needed to find its moves.
@@ -36,7 +40,7 @@ pub(crate) struct Need {
 }
 
 impl Need {
-    /// Whether a target node exists, even a busy one, or the move needs none.
+    /// Whether the move has a target node, even a busy one. A move that only removes a voter needs no target, and also returns true.
     pub fn has_node(&self) -> bool {
         !matches!(self.to, Some(Choice::NoNode | Choice::NoSpace))
     }
@@ -109,7 +113,7 @@ impl GroupCheck<'_> {
         if group.is_essential {
             // An essential group, such as the cluster's metadata group, grows only if it can reach an odd size. Four voters, for
             // example, tolerate no more failures than three, and have one more voter that can fail.
-            let next_odd_count = (voter_count + 1) | 1;
+            let next_odd_count = (voter_count + 1) | 1; // 3 and 4 both give 5
             if next_odd_count > wanted_count {
                 return None;
             }
@@ -168,7 +172,8 @@ impl GroupCheck<'_> {
         let down = extra().find(|voter| !self.planner.hosts[voter].is_live());
         // Without an extra voter, the first choice is `None`, and the group grows.
         let first_choice = down.or(least_useful);
-        // The other extra voters are fallbacks. A node at the address of a voter, for example, may replace only that voter.
+        // The other extra voters are tried if the first choice finds no target. For example, a new node that has the same address
+        // as an existing voter may replace only that voter.
         let removal_candidates = std::iter::once(first_choice).chain(extra().map(Some));
         most_feasible(
             removal_candidates
@@ -196,10 +201,10 @@ impl GroupCheck<'_> {
             voters_sharing_a_zone().filter(|voter| zone_peers(*voter) == current_peers),
         )?;
         let nodes = self.candidate_nodes();
-        // A zone with a majority of the voters is a single point of failure. That need is returned even without a better node, so
-        // that the group is reported as blocked.
+        // A zone with a majority of the voters is a single point of failure. In that case a need is returned even without a better
+        // node, so that the group is reported as blocked.
         let zone_has_majority = (current_peers + 1) * 2 > group.voters.len();
-        // A node that is down counts as a better place too, unless it is leaving or retired.
+        // The spread can improve if a node in a less crowded zone exists. That node may be down, but not leaving or retired.
         let can_improve = self
             .min_zone_peers(from, &nodes, Host::is_meant_to_stay)
             .is_some_and(|fewest_peers| fewest_peers < current_peers);
@@ -216,8 +221,8 @@ impl GroupCheck<'_> {
         // The voters that are down come first.
         leaving.sort_by_key(|voter| self.planner.hosts[voter].is_live());
         most_feasible(leaving.into_iter().map(|from| {
-            // The spread over zones may get worse only if no staying node (one that is neither lost nor leaving) could preserve it.
-            // The move therefore waits for such a node if it is temporarily down.
+            // The target must have no more zone peers than `from` has. If every staying node has more, the limit rises to the fewest
+            // among them. A staying node counts even while it is down, so the move waits for it instead of worsening the spread.
             let nodes = self.candidate_nodes();
             let fewest_peers = self.min_zone_peers(from, &nodes, Host::is_staying);
             let current_peers = self.planner.zone_peers(self.group, Some(from), from);

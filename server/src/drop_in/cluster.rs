@@ -1,7 +1,11 @@
 //! Determines the cluster id and node id of a member that `multiraft etcd` starts with a new data directory.
 //!
-//! The inputs are `--initial-cluster` or a restored snapshot, and the responses of the peers. The initial members get the ids 1, 2,
-//! 3, … in the order of their sorted peer URLs. A member that joins later has the id that `MemberAdd` chose for it.
+//! `start_plan` is the entry point. It chooses one of three ways to start:
+//! 1. The data directory holds the result of `etcdutl snapshot restore`: the member forms a new cluster from it (`restore_plan`).
+//! 2. `--initial-cluster-state` is `existing`: the member asks its peers for the id that `MemberAdd` chose for it (`join_plan`).
+//! 3. Otherwise, the members in `--initial-cluster` form a new cluster, which is empty unless `--import` names a snapshot.
+//!
+//! The initial members of a new cluster get the ids 1, 2, 3, … in the order of their sorted peer URLs.
 //!
 //! A group's membership records an *incarnation* for each member that has run: the random id of that member's data directory. A
 //! member that has an incarnation must not start again with an empty data directory.
@@ -31,13 +35,13 @@ const RETRY_PERIOD: Duration = Duration::from_millis(200);
 /// The cluster as etcd's `--initial-*` flags describe it.
 #[derive(Debug, Clone)]
 pub(super) struct InitialCluster {
-    /// This member's item of `members`: the peer URLs by which the initial membership identifies it. The list is never empty.
+    /// The peer URLs that identify this member in the initial membership. The list is never empty, and also appears in `members`.
     own_urls: Vec<Url>,
     /// The value of `--initial-advertise-peer-urls`, which may be empty. It differs from `own_urls` after `etcdctl member update`.
     pub advertised: Vec<Url>,
     /// The sorted peer URLs of each member. The Raft membership stores only a member's first URL.
     members: Vec<Vec<Url>>,
-    /// The value of `--initial-cluster-token`, from which the cluster id is derived.
+    /// The seed of the cluster id: the value of `--initial-cluster-token`, unless `restore_plan` has changed it.
     token: Vec<u8>,
     /// Whether `--initial-cluster-state` is `existing`, so that this member joins a running cluster.
     joins_existing: bool,
@@ -117,7 +121,8 @@ impl InitialCluster {
 
     /// Returns the one peer URL that this member gives the others as its Raft address.
     ///
-    /// That is normally the first of `own_urls`. If `advertised` has only other URLs, the member has moved, and the first of them wins.
+    /// The URL is normally `own_urls[0]`. A non-empty `advertised` without that URL means that the member's address has changed.
+    /// The result is then `advertised[0]`.
     pub(super) fn raft_url(&self) -> &Url {
         let updated_url = self
             .advertised
@@ -206,7 +211,8 @@ pub(super) async fn start_plan(
     stored_cluster_id: Option<u64>,
 ) -> Result<StartPlan, Failure> {
     if let Some(restored) = with_data_dir_context(setup, setup.data_dir.restored())? {
-        // A joining member ignores a restored database that came without a member list, unless it has `--force-new-cluster`.
+        // With `--initial-cluster-state existing`, a restored database without a member list is ignored, and the member joins.
+        // `--force-new-cluster` makes the member use the database anyway.
         let joins_instead =
             setup.cluster.joins_existing && restored.members.is_none() && !setup.forces_new_cluster;
         if !joins_instead {
@@ -251,7 +257,8 @@ async fn restore_plan(
     }
     let mut cluster = setup.cluster.clone();
     if let Some(members) = members {
-        // The sum of etcd's member ids replaces the token: it depends on the restore's token, and is the same for all members.
+        // The restore derives etcd's member ids from its own `--initial-cluster-token`. Their sum is the same on all members, so it
+        // stands in for that token.
         cluster.token = members.sum_of_ids.to_be_bytes().into();
         cluster.set_members(members.own, members.others);
     } else {
@@ -261,10 +268,9 @@ async fn restore_plan(
         cluster.members = vec![cluster.own_urls.clone()];
     }
     let digest = tokio::task::spawn_blocking(move || restored_digest(&database)).await;
-    cluster.token.extend(with_data_dir_context(
-        setup,
-        digest.unwrap_or_else(|error| Err(error.into())),
-    )?);
+    let digest = digest.unwrap_or_else(|error| Err(error.into()));
+    // The cluster id is derived from the token, so the digest is appended to the token.
+    cluster.token.extend(with_data_dir_context(setup, digest)?);
     let (identity, members) =
         initial_identity_and_members(setup, &cluster, stored_cluster_id).await?;
     let database = with_data_dir_context(setup, setup.data_dir.move_restored_files())?;
@@ -304,8 +310,8 @@ async fn initial_identity_and_members(
     for (url, response) in ask_peers(setup, cluster).await? {
         match response {
             Ok((peer_cluster_id, membership)) if peer_cluster_id != cluster_id => {
-                // The peer is in another cluster. That cluster expects this member if it lists a member at this address that has
-                // never run. Otherwise it is an old cluster, which the new cluster may be replacing.
+                // The peer is in another cluster. If that cluster has a member at this address that has never run, it waits for this
+                // member to join, and the start fails. Otherwise the new cluster may be replacing it, so a warning is enough.
                 let is_unstarted_at_own_address = |(id, member): (_, &Member)| {
                     member.address == own.address() && !membership.incarnations.contains_key(id)
                 };

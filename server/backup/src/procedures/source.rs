@@ -1,11 +1,15 @@
 //! Opens the backup of one cluster for a command, and reads tenants from it. The blocking calls run on separate threads.
 //!
-//! The backup includes the cluster's *directory*, its metadata group. The directory's id identifies the cluster, and its *records*
-//! describe the groups. A *tenant* is one key-value store as its clients see it. It gets a new group each time that its data is
-//! replaced, and the list of those groups is its *lineage*.
+//! A command calls `Source::open`, finds a tenant's groups with `Source::lineage`, and reads their data with `Source::fetch`.
 //!
-//! A *rollback* resets the directory's disks to an earlier state, and so *drops* the records of newer groups. A dropped group that had
-//! replaced a tenant's earlier group is called *undone*.
+//! - A backup consists of objects in a storage *bucket*. A *restore point* is one past state that those objects can rebuild.
+//! - The *directory* is the cluster's metadata group. Its id identifies the cluster, and its *records* describe the groups.
+//! - A *tenant* is one key-value store as its clients see it. Each replacement of its data, such as a restore, gives it a new group.
+//!   The list of its groups is its *lineage*.
+//! - A *rollback* resets the directory's disks to an earlier state, and so *drops* the records of newer groups.
+//!
+//! For example, a restore moves a tenant from group 5 to group 9, and a rollback then drops group 9. The tenant is back at group 5,
+//! and group 9 is called *undone*. The bucket still has the objects of group 9.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -86,7 +90,7 @@ pub async fn with_progress<T>(
 
 impl Source {
     /// Reads a restore point of a tenant for `backup export`. A group that is given by id can be read without the directory's
-    /// records. `point` is as in [`Self::fetch`].
+    /// records. `point` holds the requested point and an optional timeline, as in [`Self::fetch`].
     pub async fn export(
         mut location: Location,
         group: &GroupRef,
@@ -136,7 +140,8 @@ impl Source {
         if let Err(error) = tenants.complete_until() {
             note(&format!("warning: {error}"));
         }
-        // `check_clock` fails if this machine's clock is behind the bucket's timestamp of the nodes' last periodic report (heartbeat).
+        // The nodes periodically write a heartbeat to the bucket. `check_clock` fails if this machine's clock is behind the bucket's
+        // timestamp of the last heartbeat.
         if let Err(error) = tenants.heartbeats.check_clock(Time::now()) {
             note(&format!("warning: {error}"));
         }
@@ -170,8 +175,8 @@ impl Source {
     pub(super) fn warn_of_unrecorded(&self, groups_in_bucket: &[u32]) {
         let mut unrecorded: BTreeSet<u32> = groups_in_bucket.iter().copied().collect();
         for group in self.tenants.groups() {
-            // A record accounts for its group's objects, unless it shows the group as still being created or imported. Only such a
-            // group is live without being covered by the backup.
+            // No warning is needed for a group that the backup covers, or for a deleted one (not `is_live`). The remaining records are
+            // those of groups that were still being created or imported.
             if is_backed_up(group) || !is_live(group) {
                 unrecorded.remove(&group.group_id);
             }
@@ -189,10 +194,10 @@ impl Source {
         let dropped = self
             .tenants
             .groups()
-            .filter(|it| self.tenants.is_dropped(it));
+            .filter(|group| self.tenants.is_dropped(group));
         let mut ids: Vec<u32> = dropped.map(|group| group.group_id).collect();
         ids.retain(|id| {
-            groups_in_bucket.contains(id) && wanted.iter().all(|it| it.group_id != *id)
+            groups_in_bucket.contains(id) && wanted.iter().all(|group| group.group_id != *id)
         });
         if !ids.is_empty() {
             self.warn(&format!(
@@ -246,8 +251,10 @@ impl Source {
 
     /// Reads and checks all objects of a restore point, and prints its warnings.
     ///
-    /// `timeline` selects one of the group's histories, of which a quorum recovery or a rollback leaves several. `None` allows any.
-    /// With `accepts_older`, a state from before `point` is read if a missing or unreadable object makes `point` unreachable.
+    /// After a recovery from a lost quorum or a rollback, a group has several histories (*timelines*). `timeline` selects one of them,
+    /// and `None` allows any.
+    ///
+    /// A missing or unreadable object can make `point` unreachable. With `accepts_older`, an earlier state is then read instead.
     pub async fn fetch(
         &self,
         lineage: &[GroupRecord],
@@ -257,7 +264,10 @@ impl Source {
         let tenant = tenant_of(&lineage[0], self.directory());
         // At the requested time, the tenant may have used a group that is now undone. The point is then read from that group.
         let undone = match point {
-            Point::At(time) => self.work(move |it| it.undone_at(tenant, time)).await?,
+            Point::At(time) => {
+                self.work(move |tenants| tenants.undone_at(tenant, time))
+                    .await?
+            }
             Point::Newest | Point::Revision(_) => None,
         };
         let groups = undone.as_ref().map_or(lineage, std::slice::from_ref);
@@ -270,13 +280,15 @@ impl Source {
         let read = Arc::clone(&self.read);
         let reading = self.work(move |tenants| tenants.read_point(&wanted, &read));
         let (mut choice, snapshot) = reading.await?;
-        // `choice.highest` is the tenant's highest key-value revision in the bucket. A restored group starts above it, so it is raised to
-        // cover each revision that the tenant has used. A group may have started at a revision that it never uploaded.
+        // A restored group starts above the revision `choice.highest`, so that the tenant never uses a revision twice. So far, the value
+        // covers only uploaded revisions. A group may have started at a higher revision without uploading it.
         let first_revisions = lineage.iter().map(|group| group.first_revision);
         choice.highest = first_revisions.fold(choice.highest, i64::max);
         // The revisions of the tenant's undone groups must not be used again either.
         if self.tenants.undone(tenant).next().is_some() {
-            let highest = self.work(move |it| it.highest_revision(tenant)).await?;
+            let highest = self
+                .work(move |tenants| tenants.highest_revision(tenant))
+                .await?;
             choice.highest = choice.highest.max(highest);
         }
         let (title, moment) = (group_title(&lineage[lineage.len() - 1]), choice.plan.moment);

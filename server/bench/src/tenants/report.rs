@@ -24,8 +24,8 @@ const X_AXIS_LABEL: &str = "N, where 1 call in N is slower";
 /// Collects the results of all tenants.
 #[derive(Default)]
 pub(super) struct Tally {
-    /// The end of the warm-up. Calls that were scheduled earlier are not recorded.
-    from: OnceLock<Instant>,
+    /// Calls that were scheduled before this time are not recorded.
+    warmup_end: OnceLock<Instant>,
     /// The latencies in nanoseconds, by the name of the call. Watch events have the name `event`.
     latencies: Mutex<BTreeMap<&'static str, Histogram<u64>>>,
     problems: Mutex<Problems>,
@@ -43,12 +43,16 @@ struct Problems {
 impl Tally {
     /// Sets the end of the warm-up. No latency is recorded before this method has been called.
     pub fn measure_from(&self, start: Instant) {
-        self.from.get_or_init(|| start);
+        self.warmup_end.get_or_init(|| start);
     }
 
     /// Records the latency of a call or watch event, from its scheduled time `scheduled_at` until now.
     pub fn record(&self, what: &'static str, scheduled_at: Instant) {
-        if self.from.get().is_some_and(|from| scheduled_at >= *from) {
+        if self
+            .warmup_end
+            .get()
+            .is_some_and(|end| scheduled_at >= *end)
+        {
             let nanos = u64::try_from(scheduled_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
             let mut latencies = self.latencies.lock();
             *latencies.entry(what).or_insert_with(new_histogram) += nanos;

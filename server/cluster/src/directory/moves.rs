@@ -20,7 +20,7 @@ use super::Directory;
 use super::replacement::is_import;
 use crate::is_directory;
 
-/// A move that makes no progress for this long is undone. It is retried after the same time.
+/// A move that makes no progress for this long is undone. The planner may try again after a further period of this length.
 const STALL_TIMEOUT: Duration = Duration::from_secs(180);
 /// The directory has five voters if the cluster has at least this many nodes.
 const MIN_NODES_FOR_FIVE_VOTERS: usize = 7;
@@ -74,6 +74,8 @@ fn to_planner_move(recorded: Move) -> planner::Move {
 impl Directory {
     /// Adapts the directory's number of voters to the cluster's size. The directory never shrinks below three voters, because
     /// the next smaller size is one voter, on one disk.
+    ///
+    /// Here and below, `changed` collects the group records that the current tick will write, by group id.
     pub(super) fn resize_directory(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let Some(old) = self.catalog.directory() else {
             return;
@@ -93,11 +95,12 @@ impl Directory {
         }
     }
 
-    /// Clears a group's requested `destination` if one of its nodes is dead, leaving or retired, or has a failed replica. The
+    /// Clears a group's `destination` if it lists a node that is dead, leaving or retired, or a voter whose replica has failed. The
     /// planner then chooses the nodes again.
     ///
     /// The destination is also cleared if its length differs from the group's number of voters. Otherwise, a group with five voters
-    /// could inherit a destination of three nodes through a restore, and the planner would keep it two voters short.
+    /// could inherit a destination of three nodes through a restore, and the planner would keep it two voters short. The directory's
+    /// own group is exempt from this second rule.
     pub(super) fn clear_invalid_destinations(&self, changed: &mut BTreeMap<u32, GroupRecord>) {
         let is_unusable = |group: &GroupRecord, node| {
             let has_failed = self.planner.has_failed(group.group_id, node);
@@ -169,7 +172,7 @@ impl Directory {
         let due_groups: Vec<u32> = due.map(|(group, _)| *group).collect();
         for group in due_groups {
             self.stalled_moves.remove(&group);
-            // For a changed group, the planner already has a newer record than the committed one.
+            // The update passes the committed record to the planner. For a group in `changed`, the planner already has a newer one.
             if !changed.contains_key(&group) {
                 self.update_planner_group(group);
             }
@@ -210,7 +213,7 @@ impl Directory {
         } else if self
             .moves
             .get(&id)
-            .is_none_or(|known| known.revision != group.revision)
+            .is_none_or(|progress| progress.revision != group.revision)
         {
             let progress = MoveProgress {
                 revision: group.revision,
@@ -248,7 +251,8 @@ impl Directory {
             is_essential: is_directory(id),
         };
         self.planner.set_group(id, planner_group);
-        // A restore waits until its imported group has its voters, so that group moves even while the planner is paused.
+        // A restore imports its data into a new group, and waits until that group has all its voters. Such an *awaited* group gets
+        // its moves even while the planner is paused.
         self.planner.set_awaited(id, is_import(group));
     }
 }

@@ -1,9 +1,10 @@
 //! The logic of the directory's leader during one term, as a step function. The server and the simulator add the clocks and I/O.
 //!
-//! The directory is the Raft group that stores the records of all nodes and groups. On the leader's node, they exist three times:
-//! - The *log* is the directory's replicated store, which is authoritative.
+//! The directory is the Raft group that stores a record for each node and group. The leader's node has the records in three places:
+//! - The *log* means the records that the directory has committed through Raft. They are authoritative.
 //! - The *leader's state* (`Directory`) is loaded from the log at the start of the term. Changes are computed from it.
-//! - The node's *copy* is the one that every node keeps. It can be newer than the log, after a recovery or a rollback of disks.
+//! - The *copy* is the local set of records that every node keeps, whether it leads or not. The copy can be newer than the log after
+//!   a recovery from a lost quorum, or after a *rollback*, which resets the directory's disks to an earlier state.
 //!
 //! The leader first loads the records. After that, it changes them on an operator's request (`Order`), to register nodes
 //! (`Enrol`), or in a periodic run of its timers and of the planner that places replicas (`Round`). It writes each change to the
@@ -38,11 +39,11 @@ pub const ROUND_PERIOD: Duration = Duration::from_millis(200);
 /// The maximum time that one round adds to the leader's clock. Nodes cannot report while this process is paused, so a pause must
 /// not make them look silent.
 const MAX_ROUND_TIME: Duration = Duration::from_secs(1);
-/// The minimum and maximum interval between two comparisons of records with nodes that do not report.
+/// The bounds of the interval at which the leader compares its records with those of silent nodes (see `Leader::next_comparison`).
 const MIN_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 pub const MAX_COMPARE_INTERVAL: Duration = Duration::from_secs(16);
 
-/// The state of the leader's node, which the caller passes to each step.
+/// The leadership, the version of the copy, and the clocks of the leader's node. The caller passes them to each step.
 pub struct View {
     /// The directory's group and term, if this node is its Raft leader.
     pub group_and_term: Option<(GroupId, Term)>,
@@ -108,8 +109,8 @@ pub struct Leader {
     limits: Limits,
     /// The leader's state: the committed records, and the nodes' status reports. It is empty until the loading completes.
     directory: Directory,
-    /// The records with which the term starts, until the loading completes. That takes several steps only in a new directory, whose
-    /// empty log must first be filled with these records.
+    /// The records with which the term starts. The field is `Some` only during the loading. The loading takes one step, except in a
+    /// new directory, where these records must first be written to the empty log.
     initial_records: Option<Records>,
     /// The remaining batches of the current change. The first one is being written.
     unwritten_batches: VecDeque<Records>,
@@ -184,8 +185,10 @@ impl Leader {
         Ok(&mut self.directory)
     }
 
-    /// Starts from the log's records. The first leader of a new directory fills the empty log from its own copy, and writes the
-    /// cluster's record last. A log that has that record is therefore complete.
+    /// Chooses the records with which the term starts, normally those of the log.
+    ///
+    /// The log of a new directory is empty, so its first leader writes the node's copy to it. The cluster-wide record (`cluster`) goes
+    /// into the last batch. A log that has this record is therefore complete, and a log without it is filled again.
     fn on_loaded(&mut self, view: &View, log: Records, copy: Records) -> Step {
         let initial_records = if log.cluster.is_none() {
             self.unwritten_batches = split(
@@ -221,8 +224,10 @@ impl Leader {
         self.advance(view, Some(batch))
     }
 
-    /// Requests the write of the next batch, or completes the change if none is left. `to_apply` is the batch that was just
-    /// committed, which the caller applies to the node's copy. When the loading completes, the caller gets all initial records instead.
+    /// Requests the write of the next batch, or completes the change if none is left.
+    ///
+    /// `to_apply` is the batch that was just committed, if any. It is returned, so that the caller applies it to the node's copy.
+    /// At the end of the loading, all initial records are returned in its place.
     fn advance(&mut self, view: &View, mut to_apply: Option<Records>) -> Step {
         if let Some(batch) = self.unwritten_batches.front() {
             return Ok((to_apply, Next::Write(batch.clone())));

@@ -3,13 +3,15 @@
 //! A client can send malformed calls, calls for no group, or bare HTTP/2 frames. None of these reaches a group's rate limit. Without
 //! a limit by address, they would keep the node's threads busy, and all groups would wait.
 //!
-//! Each connection has a credit balance, which is counted in HTTP/2 frames. Frames, and calls that no group is charged for, lower
-//! the balance. Calls that are charged to a group raise it. A connection with a negative balance is not read until one of two
-//! sources covers the deficit:
-//! - The rate limit of the client's address, which equals that of a busy group.
-//! - The connection's own slow refill. An abuser at the same address can therefore delay a well-behaved connection only briefly.
+//! Two measures are used. A rate limit counts *request units*, where one unit is about one small put. Each connection also has a
+//! *balance* (`FrameBalance`), which counts HTTP/2 frames. One unit equals 16 frames.
 //!
-//! Rate limits are counted in *request units* (see `Cost`). One unit equals 16 frames of balance.
+//! 1. Each frame that is read lowers the balance. So does each call that is not charged to a group.
+//! 2. Each call that is charged to a group raises the balance, which pays back the call's frames.
+//! 3. While the balance is negative, `FrameLimiter` stops reading the connection, and charges the deficit to the address's rate limit.
+//!    An address may use the same rate as a busy group.
+//! 4. The balance also refills slowly by itself. An abuser that exhausts the address's rate limit can therefore delay a well-behaved
+//!    connection from that address only briefly.
 //!
 //! An address is also charged for each new connection, before the handshake ([`ConnectionRate`]).
 //!
@@ -45,8 +47,9 @@ const THROTTLED_BALANCE: i64 = 4 * BALANCE_PER_UNIT;
 const MAX_BALANCE: i64 = 1024 * BALANCE_PER_UNIT;
 /// A connection gains one frame per interval, for its pings and probes. This equals four units per second.
 const REFILL_INTERVAL: Duration = Duration::from_micros(15_625);
-/// The most of a deficit that is charged to a rate-limited address at once. The address's token bucket caps its debt, so it would
-/// forgive part of a larger charge. The balance may also rise during the wait, and the rest of the deficit then needs no charge.
+/// Upper bound for one charge to a rate-limited address. A larger deficit is charged in several parts, for two reasons:
+/// - The address's token bucket caps its debt, so it would forgive part of a larger charge.
+/// - The balance may rise while one part waits, and the other parts then need no charge.
 const MAX_CHARGE_FRAMES: u32 = 64 * FRAMES_PER_UNIT;
 /// Message bytes that cost one request unit, if the message's decoding is not charged to a group.
 const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
@@ -54,8 +57,8 @@ const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
 const CONTROL_BYTES_PER_FRAME: usize = 256;
 /// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
 const BODY_BYTES_PER_FRAME: usize = 16 << 10;
-/// A connection is charged for the time that decoding a message takes, and gets a refund if a group is then charged for the message.
-/// The refund is at most one frame for this many bytes of the message, which is half of the group's charge.
+/// Message bytes for which `FrameBalance::refund_decoding` refunds at most one frame. This caps the refund at half of what the group
+/// pays for the same bytes.
 const BYTES_PER_REFUNDED_FRAME: usize = 128;
 /// Bytes of served data for which the balance is credited one frame.
 const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
@@ -150,7 +153,8 @@ impl FrameBalance {
     /// Refunds one DATA frame that the client has sent on an accepted stream. The frame has `bytes` bytes, and completes `messages`
     /// messages. A small frame that completes no message is not refunded.
     pub fn on_upload(&self, bytes: usize, messages: usize) {
-        self.add((messages > 0 || bytes >= BYTES_PER_CREDITED_FRAME).into());
+        let is_refunded = messages > 0 || bytes >= BYTES_PER_CREDITED_FRAME;
+        self.add(i64::from(is_refunded));
     }
 
     /// Charges the thread time that decoding a request took before the request reached a group.
@@ -158,13 +162,14 @@ impl FrameBalance {
         self.add(-time_to_frames(time));
     }
 
-    /// Refunds the decoding `time` of a message of `bytes` bytes that was charged to a group.
+    /// Refunds an earlier `charge_decoding` of `time`, because a group has paid for the message. The message's size (`bytes`) caps
+    /// the refund.
     pub fn refund_decoding(&self, time: Duration, bytes: usize) {
         self.add(time_to_frames(time).min(to_balance(bytes / BYTES_PER_REFUNDED_FRAME)));
     }
 
     /// Refunds the overcharge for a range of HTTP/1 body bytes. `FrameCounter` cannot tell a body from headers, and has charged
-    /// these bytes at the higher rate for headers.
+    /// these bytes at the higher rate for headers. `bytes` holds offsets within the body.
     pub fn on_http1_body(&self, bytes: Range<usize>) {
         let frames = |size| to_balance(bytes.end / size - bytes.start / size);
         self.add(frames(CONTROL_BYTES_PER_FRAME) - frames(BODY_BYTES_PER_FRAME));
@@ -182,7 +187,7 @@ impl FrameBalance {
 pub(crate) enum Outcome {
     /// The call was charged to its group.
     ChargedToGroup,
-    /// The call was served without being charged as a whole to a group: it was a stream, or went to one of the node's own services.
+    /// The call was served, but no group has paid for the call itself. It was a stream, or went to one of the node's own services.
     ServedWithoutGroupCharge,
     /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
     /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.
@@ -221,7 +226,9 @@ impl FrameCounter {
             Self::Http1(remainder) => {
                 let uncounted_bytes = *remainder + bytes.len();
                 *remainder = uncounted_bytes % CONTROL_BYTES_PER_FRAME;
-                return (uncounted_bytes / CONTROL_BYTES_PER_FRAME).max((!bytes.is_empty()).into());
+                // Each non-empty read costs at least one frame.
+                let min_frames = usize::from(!bytes.is_empty());
+                return (uncounted_bytes / CONTROL_BYTES_PER_FRAME).max(min_frames);
             }
         };
         let heads = std::iter::from_fn(|| scanner.next(&mut bytes));
@@ -286,6 +293,8 @@ impl FrameLimiter {
                 return Poll::Ready(());
             };
             let address_limit = self.tenants.of_address(self.from);
+            // An address is limited only while it has a quota, or while the node caps all rates because of overload. Without a limit,
+            // the charge is recorded and nothing waits.
             let is_limited = address_limit.is_limited();
             let frames = if is_limited {
                 deficit.min(MAX_CHARGE_FRAMES)
@@ -296,8 +305,9 @@ impl FrameLimiter {
             let (cost, credited_frames) =
                 (Cost::of_units(units), i64::from(units) * BALANCE_PER_UNIT);
             if is_limited {
-                // A connection that cannot write is not polled. If it waited here, it would block its address's wait queue, so a
-                // separate task waits instead. That task gives up when the connection's own refill has covered these frames.
+                // The wait runs in a separate task, because this method is not polled while the connection's writes are blocked. An
+                // unpolled wait would hold up the other connections in the address's wait queue.
+                // The timeout is the time in which the connection's own refill covers these frames.
                 self.pending_charge = Some(tokio::spawn(async move {
                     let paid = timeout(
                         frames * REFILL_INTERVAL,

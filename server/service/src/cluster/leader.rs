@@ -4,7 +4,12 @@
 //! periodic planning rounds, and when an operator or a node sends it a request ([`Order`]).
 //!
 //! The *core* (`LeaderCore`) makes the decisions, and does no I/O. This file's `Leader` supplies its clocks, network calls and writes.
-//! The node's `Agent`, which is its client of the directory, runs `lead_when_elected` as a task.
+//!
+//! Each node has an `Agent`, which keeps the node's copy of the records and talks to the leader. The agent runs `lead_when_elected`
+//! as a task. While the node is the directory's Raft leader, that task runs a `Leader`:
+//! 1. `begin` loads the records.
+//! 2. `run_rounds` and `keep_syncing_records` run in the background.
+//! 3. `serve_report` and `execute` handle the nodes' reports and the orders.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -37,7 +42,7 @@ const LONG_POLL_TIME: Duration = Duration::from_secs(1);
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the leader waits for each new group to become active.
 const CREATION_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the leader waits for a renamed, deleted or replaced group to write that change (a *fence*) to its own log.
+/// How long the leader waits for a renamed, deleted or replaced group to write that change to its own log (see `await_fences`).
 const FENCE_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -119,8 +124,8 @@ impl Leader {
 
     /// Returns what the core needs to know for a step: the leadership, the version of the local records, and the clocks.
     ///
-    /// A step must take its view before it locks `core`. If the local copy were read later, it could be newer than the core's
-    /// records, and would then seem to be ahead of the directory's log.
+    /// The caller must take the view before it locks `core`. A view that is taken later could show a copy that is newer than the core's
+    /// records. The core would then conclude that the directory has lost records, and refuse to lead.
     fn view(&self) -> Result<View, Status> {
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
         Ok(View {
@@ -190,9 +195,10 @@ impl Leader {
     /// Handles a node's report, and waits until there are newer records for the node or [`LONG_POLL_TIME`] has passed.
     /// Returns the leader's term, or 0 if the leadership has ended.
     pub async fn serve_report(&self, report: ReportRequest) -> u64 {
-        // `position` returns the version of the records.
-        let (senders_version, is_urgent) =
-            (position(&report.copy.unwrap_or_default()), report.is_urgent);
+        // `position` returns a version that orders copies of the records from oldest to newest.
+        let senders_version = position(&report.copy.unwrap_or_default());
+        // The sender of an urgent report wants its response without that wait.
+        let is_urgent = report.is_urgent;
         let needs_round = self.core.lock().on_report(report);
         if needs_round {
             self.round_requested.notify_one();
@@ -223,6 +229,7 @@ impl Leader {
     /// all records. That is also how a newly added node learns that it belongs to the directory.
     async fn sync_records_with(&self, node: NodeId) -> Result<(), Status> {
         let agent = &self.agent;
+        // Every node can receive a report. Its response has the version of its copy (`copy`), and its `records` if they are newer.
         let response = match agent.report_to(node, agent.urgent_report().await).await {
             // The node does not belong to this directory yet, so it counts as having no records.
             Err(status) if status.code() == Code::FailedPrecondition => ReportResponse::default(),
@@ -255,8 +262,8 @@ impl Leader {
             self.await_reports().await;
         }
         // The directory may have forgotten groups if its disks were reset to older copies. It must not assign their ids again.
-        if let Some(skip) = self.agent.order_to_skip_used_ids(&order).await {
-            self.write_order(&skip).await?;
+        if let Some(skip_used_ids) = self.agent.order_to_skip_used_ids(&order).await {
+            self.write_order(&skip_used_ids).await?;
         }
         let mut outcome = Outcome::default();
         let mut changed = match order {
@@ -308,8 +315,8 @@ impl Leader {
             .await
     }
 
-    /// Waits until each changed group has logged its fence. A fence is a log entry after which the group refuses requests for its
-    /// former name, or all requests.
+    /// Waits until each changed group has logged its fence, and updates the records in `changed`. A fence is an entry in the group's own
+    /// log that sets which requests the group accepts. For example, a renamed group then refuses requests for its former name.
     ///
     /// The wait watches the local copy of the records, which also shows the writes of a later leader.
     async fn await_fences(&self, order: &Order, changed: &mut Changed) -> Result<(), Status> {
@@ -325,7 +332,7 @@ impl Leader {
             drop(timeout(FENCE_TIMEOUT, self.agent.wait_until(is_done_or_failed)).await);
             match leading::completion(&records.read(), order, id)? {
                 Completion::Done(record) => group.clone_from(record),
-                // The fence is not logged yet, but it only gives the group a name or lets it serve again. A warning is enough.
+                // The missing fence would only admit more requests: it names the group, or lets it serve again. A warning is enough.
                 Completion::DoneBeforeFence(record) => {
                     group.clone_from(record);
                     changed.warnings.push(format!(
@@ -333,7 +340,7 @@ impl Leader {
                         record.group_id
                     ));
                 }
-                // The fence is not logged yet, and it takes away the group's name or its clients. The order therefore fails.
+                // Without the fence, the group still accepts requests that it should refuse. The order therefore fails.
                 Completion::Pending(status) => return Err(status),
             }
         }
@@ -391,7 +398,7 @@ impl Leader {
 
     /// Adds running nodes that already have groups to the directory, and waits for the records of those groups.
     async fn adopt(self: &Arc<Self>, request: AdoptRequest) -> Result<AdoptResponse, Status> {
-        // Each node is reserved ("claimed") under this id for a few seconds, so that no other directory adds it concurrently.
+        // Each node is reserved ("claimed") for this directory's id for a few seconds, so that no other directory adds it concurrently.
         let claim = self.core.lock().directory().cluster().directory_id;
         let descriptions = self
             .agent

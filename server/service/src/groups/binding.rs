@@ -28,7 +28,7 @@ impl<B: Backend> Binding<B> {
         let (gate, group, credentials) = gate.enter(request)?;
         match gate.backend().check_local(group) {
             Err(error) if error.is_absence() => return Err(error.into()),
-            // Only a missing replica prevents the binding.
+            // Only a missing replica (`is_absence`) prevents the binding.
             Ok(_) | Err(_) => {}
         }
         Ok((Self { gate, group }, credentials))

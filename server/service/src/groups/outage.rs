@@ -4,7 +4,11 @@
 //! that watches a key would wait for ever, and a client that waits for a lock could acquire the lock without learning of it. The
 //! stream therefore ends with an error, and etcd's clients continue at another node.
 //!
-//! The `OutageMonitor` wakes the streams of such a group. Each stream then uses its own `Outage` to decide whether it must end.
+//! A group is *out of service* on this node while it has no leader, or while its replica receives no new writes. The `OutageMonitor`
+//! wakes the streams of such a group. Each stream then uses its own `Outage` to decide whether it must end.
+//!
+//! A stream normally waits out a short outage. The exception is an *eviction*: when the whole node has just become unhealthy or been
+//! cut off, its streams end at once.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -23,10 +27,10 @@ use crate::error::BackendError;
 /// The time between two checks of the groups that have waiting clients.
 pub const OUTAGE_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
-/// The number of times in each [`OUTAGE_CHECK_PERIOD`] that the monitor checks whether the whole node has become unhealthy.
+/// The number of times in each [`OUTAGE_CHECK_PERIOD`] that the monitor checks whether an eviction has begun.
 const NODE_CHECKS_PER_PERIOD: u32 = 5;
 
-/// Returns the error that ends a stream at once, because this node has just become unhealthy or been cut off.
+/// Returns the error that ends a stream during an eviction.
 pub(crate) fn eviction() -> BackendError {
     BackendError::Unavailable(
         "this node is cut off, or its disk is full or hangs: ask another node".to_owned(),
@@ -49,7 +53,7 @@ struct MonitorState {
     is_running: bool,
 }
 
-/// The signal that wakes the waiting streams of one group. The streams own it, so it ends when the last of them does.
+/// The signal that wakes the waiting streams of one group. The streams hold the strong references, so the last stream drops it.
 #[derive(Debug, Default)]
 struct GroupSignal {
     signal: Weak<Notify>,
@@ -89,8 +93,7 @@ impl OutageMonitor {
             let Some(backend) = backend.upgrade() else {
                 return;
             };
-            // The groups are checked at the end of each period, and at every tick while the node has just become unhealthy
-            // (`is_evicting`).
+            // The groups are checked at the end of each period. During an eviction, they are checked at every tick.
             let is_end_of_period = tick == NODE_CHECKS_PER_PERIOD;
             if !backend.is_evicting() && !is_end_of_period {
                 continue;
@@ -126,8 +129,8 @@ pub struct Outage {
 }
 
 impl Outage {
-    /// Records the result of a check. Returns its error if the stream must end: when the outage has lasted too long, the group
-    /// has left this node, or the error is an [`eviction`].
+    /// Records the result of the stream's latest check of its group. Fails if the stream must end: the outage has lasted too long,
+    /// the group has left this node, or the check has returned the [`eviction`] error.
     pub fn look(&mut self, check_result: Result<(), BackendError>) -> Result<(), BackendError> {
         match check_result {
             Ok(()) => *self = Self::default(),

@@ -3,8 +3,11 @@
 //! A request can select its group by its port, its metadata or its host name. A client's certificate can also name a group, and
 //! then restricts the client to that group. A request that selects no group goes to the node's default group.
 //!
-//! In this file, `named` is the group that the request itself selects, and `certified` is the group of the certificate. A `GroupRef`
-//! is a name or an id as the client gave it, and `find` resolves it. `authorise_group` combines these steps.
+//! The main method is `authorise_group`:
+//! 1. `group_of_certificate` finds the group to which the certificate is restricted, if any (the *certified* group).
+//! 2. If there is none, the node's access rules must allow the client to access the keys of all groups.
+//! 3. `named` reads the group that the request itself selects, as a `GroupRef` (a name or an id). `find` resolves it to an id.
+//! 4. `select_group` checks that both groups agree, or falls back to the default group.
 //!
 //! The methods belong to the `Gate`, through which every request of the etcd API reaches its group. The *records* are this node's
 //! copy of the cluster's list of nodes and groups. A node that is registered in that list is *enrolled*.
@@ -43,7 +46,8 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<GroupId, Status> {
-        // A refusal is audited as a denied access to keys.
+        // `resolve` calls `authorise_group`, unless the request already carries the result. A refusal is written to the audit log as
+        // a denied access to keys.
         let audit = || audit_refusal("keys", extensions);
         Ok(self.resolve(metadata, extensions, audit)?.group)
     }
@@ -87,7 +91,8 @@ impl<B: Backend> Gate<B> {
 
     /// Combines the group of the client's certificate with the group that the request names. Both must be the same group.
     ///
-    /// Fails for a deleted group without a readable local replica, and for the directory (the group that stores the records).
+    /// The group that stores the records (the *directory*) is refused. A deleted group is refused once this node can no longer read
+    /// its replica.
     fn select_group(
         &self,
         certified: Option<SelectedGroup>,
@@ -208,17 +213,18 @@ impl<B: Backend> Gate<B> {
         // A node that serves only one group ignores the certificate's host names.
         let names = names.filter(|_| self.mode().sole_group().is_none());
         let hosts = names.flat_map(|names| names.common.iter().chain(&names.hosts));
-        let groups = hosts.map(|host| self.backend.routes().in_host(host));
+        // A host name such as `orders.<group domain>` names a group. An ordinary host name yields `Ok(None)`, and is dropped below.
+        let host_groups = hosts.map(|host| self.backend.routes().in_host(host));
         let tenant = extensions.get().and_then(ClientCertificate::tenant);
-        let of_tenant = tenant.map(|tenant| {
+        let tenant_group = tenant.map(|tenant| {
             self.backend
                 .records()
                 .group_of_tenant(tenant)
                 .map(GroupRef::Id)
         });
-        groups
+        host_groups
             .filter_map(Result::transpose)
-            .chain(of_tenant)
+            .chain(tenant_group)
             .collect()
     }
 
@@ -340,16 +346,16 @@ impl<B: Backend> Gate<B> {
         match groups[..] {
             [group] => Ok(group),
             [] if enrolled_node.is_some() => Err(BackendError::UnknownName(name)),
-            // No local replica has this name now, but the state machine remembers the names of replicas whose state it has removed.
-            // Such a name still resolves, provided that this node knows that its group still exists.
+            // The node is not enrolled, and no local replica has this name. The state machine also remembers the names of removed
+            // replicas. Such a name resolves if this node knows that the group still exists, for example on other nodes.
             [] => {
                 let formerly_named = self.backend.machine().group_once_named(&name);
                 let is_known_to_exist = |group: &GroupId| {
                     let local_check = self.backend.check_local(*group);
                     !matches!(local_check, Err(BackendError::UnknownGroup(_)))
                 };
-                let known = formerly_named.filter(is_known_to_exist);
-                known.ok_or(BackendError::UnknownName(name))
+                let existing_group = formerly_named.filter(is_known_to_exist);
+                existing_group.ok_or(BackendError::UnknownName(name))
             }
             ref groups => Err(BackendError::Ambiguous {
                 name,
@@ -377,7 +383,7 @@ impl<B: Backend> Gate<B> {
         Ok(user.map_or(Credentials::None, Credentials::CommonName))
     }
 
-    /// Returns the user that a client's certificate names.
+    /// Returns the user that a client's certificate names, or `None` if this node does not take common names as user names.
     fn common_name<'a>(&self, extensions: &'a Extensions) -> Result<Option<&'a String>, Status> {
         let is_trusted = self.mode().trusts_common_names();
         let names = self.client_names(extensions)?.filter(|_| is_trusted);

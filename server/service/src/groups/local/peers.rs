@@ -33,7 +33,8 @@ pub(super) async fn inquire(
 /// Asks the node at an address for its cluster id and a group's members, and returns both. The caller need not be a member of
 /// that cluster yet.
 ///
-/// `own_access` holds the caller's credentials and ports. `expected_ids` holds the expected cluster id and node id.
+/// `own_access` holds the caller's credentials and ports. `expected_ids` is a guess of the peer's cluster id and node id, which the
+/// handshake corrects.
 pub(crate) async fn members_at(
     own_access: (&Credentials, &PeerPorts),
     expected_ids: (u64, NodeId),

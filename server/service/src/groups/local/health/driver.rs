@@ -23,11 +23,14 @@ use crate::spawning::SpawnBoxed;
 
 /// Runs the loop until the future is dropped.
 pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
+    // The monitor holds the state machine with its queued actions (`stepper`), and the inputs for the next step (`inputs`).
     let monitor = &node.gate.backend().monitor;
+    // The host is the node's Raft engine. `HostDriver` takes measurements, and carries out the actions for the whole node.
     let mut host_driver = HostDriver::new(Arc::clone(&node.host), service);
     let mut tasks = JoinSet::new();
     let mut ticks = interval(STEP_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // Request handlers also run steps, possibly before this loop. The flag tells the state machine that the loop has started.
     monitor.stepper.lock().has_driver = true;
     loop {
         tokio::select! {
@@ -35,6 +38,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 host_driver.measure().await;
                 transfer_groups_with_failing_reads(&node);
             }
+            // An input has arrived that must not wait for the next tick.
             () = monitor.urgent.notified() => {}
         }
         while let Some(Ok(outcome)) = tasks.try_join_next() {
@@ -42,9 +46,9 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         }
         // This call runs one step of the state machine, which queues its actions in `monitor.stepper`.
         node.evaluate_health();
-        // A node with a full disk keeps a reserve of space for deletions. A group may use that reserve if it cannot form a quorum
-        // without a voter whose disk is full. `needing_reserve` lists those groups. The log and the store each have an account of their
-        // disk space, which needs that list.
+        // A nearly full disk keeps a reserve of space for deletions. A group may also use that reserve if its quorum depends on a voter
+        // with a full disk. The step's results (`verdicts`) list those groups. The list is passed to the disk space accounting of the
+        // Raft log and of the key-value store.
         let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing_reserve);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_dependent_groups(Arc::clone(&groups_using_reserve));
@@ -81,6 +85,7 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
 
 /// Transfers the leadership of each group whose disk reads hang or fail. The store's `poll_failing_reads` finds those groups.
 fn transfer_groups_with_failing_reads(node: &NodeParts) {
+    // The closure returns a group's leader if that is another node. Such a group needs no transfer.
     let other_leader = |group| {
         node.events
             .leader(group)
@@ -114,6 +119,7 @@ async fn send_disk_notice(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest
 async fn send(node: &NodeParts, peer: NodeId, request: &PeerRequest) -> Option<PeerResponse> {
     let recorded_address =
         || address(&node.gate.backend().catalog().node(peer.get())?.raft_address);
+    // `peers` returns a copy of the transport's address table, so `remove` only takes the address out of that copy.
     let address = node
         .transport
         .peers()
@@ -143,8 +149,8 @@ async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
             // `survey` summarises each local group. A summary's `lag` is above 0 if a follower is behind.
             let summaries = node.host.survey(&peers).await.into_iter();
             summaries
-                .filter(|it| it.lag > 0)
-                .map(|it| it.group)
+                .filter(|summary| summary.lag > 0)
+                .map(|summary| summary.group)
                 .collect()
         }
     };
