@@ -99,8 +99,8 @@ pub fn make_authorities(dir: &Path, cluster: u64) -> Result<(), Failure> {
 #[derive(Clone, Copy)]
 enum Holder {
     Node(u32),
-    /// An inclusive range of seats. A seat is a machine's fixed number. The machine gets a new node id whenever its disk is
-    /// replaced, and a seat's certificate is valid for all of those ids.
+    /// An inclusive range of seats. A seat is a number that a machine keeps, whereas its node id changes whenever its disk is
+    /// replaced. A seat's certificate is valid for all of those ids.
     Seats((u32, u32)),
 }
 
@@ -212,8 +212,8 @@ fn client(args: &ClientCertArgs) -> Result<(), Failure> {
     let client_ca = Authority::open(dir, CLIENT_CA)?;
     let mut params = params(&args.name, args.days)?;
     params.subject_alt_names = alt_names(&args.host)?;
-    // A certificate with `--host` gives access only to the Raft groups that those host names select. The additional
-    // alternative name `TENANT_URI` tells the nodes to enforce that restriction.
+    // A host name can select a Raft group: `orders.localhost` selects the group `orders`. A certificate with `--host` gives access
+    // only to the groups that its host names select. The alternative name `TENANT_URI` tells the nodes to enforce that restriction.
     if !args.host.is_empty() {
         params
             .subject_alt_names

@@ -9,10 +9,14 @@
 //!
 //! 1. All volumes are rolled back to earlier copies.
 //! 2. The group uses the same terms, indexes and revisions for other writes.
-//! 3. The name of its next slice fits the chain.
+//! 3. Its next slice has the revision and the index that continue the chain.
 //! 4. A restore mixes the two histories.
 //!
-//! The check therefore compares digests (checksums) of the content, which every release writes into its backup objects.
+//! The check therefore compares digests (checksums) of the content, which every release writes into its backup objects:
+//!
+//! 1. `Archive::tip` finds the end of the backup in the bucket.
+//! 2. `Tip::descent` compares the digest at that end with the group's state.
+//! 3. If that is not possible directly, `Archive::descent_by_join` downloads the chain and computes a comparable digest.
 
 use std::sync::atomic::AtomicU64;
 
@@ -26,7 +30,7 @@ use crate::plan::{Plan, chain};
 use crate::restore::Verdict;
 use crate::ship::Position;
 
-/// The end of a timeline in the bucket. Its methods compare it with a `Cut`, which is a consistent view of the group's state.
+/// The end of a timeline in the bucket.
 pub struct Tip {
     pub timeline: Timeline,
     /// The end of the last chain. `None` means that the timeline needs a base: it has none, or its chain's last object is unreadable.
@@ -35,7 +39,7 @@ pub struct Tip {
     objects: Vec<Listed>,
     /// The group's term at `position`, or 0 if there is no position.
     term: u64,
-    /// The revision at which the group's key-value history was compacted at `position`.
+    /// The group's compacted revision (as in etcd) when it was at `position`.
     compacted: i64,
     /// The group's digest at `position`, if the object has one.
     digest: Option<u64>,
@@ -68,7 +72,7 @@ impl Descent {
 }
 
 impl Tip {
-    /// Returns the revision at which the chain ends. The cut for [`Self::descent`] must hold the changes after this revision.
+    /// Returns the revision at which the chain ends.
     pub fn revision(&self) -> Option<i64> {
         self.position.map(|position| position.revision)
     }
@@ -89,17 +93,20 @@ impl Tip {
         }
     }
 
-    /// Whether the chain was written after a quorum recovery (a forced recovery from a lost quorum) that a group in `term` has missed.
+    /// Whether the chain has seen more quorum recoveries (forced recoveries from a lost quorum) than a group that is in `term`.
     pub fn follows_recovery_after(&self, term: u64) -> bool {
         self.recovery_count(self.term) > self.recovery_count(term)
     }
 
-    /// Returns the number of quorum recoveries up to this term. Each recovery raises the term by a fixed, large step.
+    /// Returns the number of quorum recoveries up to this term. Each recovery raises the term by a fixed, large step, and
+    /// `Timeline::of_term` divides the term by that step.
     fn recovery_count(&self, term: u64) -> u64 {
         Timeline::of_term(self.timeline.group, term).number
     }
 
-    /// Compares the group's state in `cut` with this tip by their digests, without a request to the bucket.
+    /// Compares the group's state with this tip by their digests, without a request to the bucket.
+    ///
+    /// `cut` is a consistent view of that state. It must hold the changes after [`Self::revision`].
     pub fn descent(&self, cut: &Cut) -> Result<Descent, Error> {
         let (revision, index) = cut.end();
         let is_later = |it: &Listed| it.name.revision > revision || it.name.index > index;
@@ -120,6 +127,7 @@ impl Tip {
             return Ok(Descent::Unknown);
         }
         // The stored digest is directly comparable only if the group has had no compaction since the chain's end.
+        // `follows_digest` checks that the stored digest plus the cut's changes gives the group's current digest.
         match self.digest.filter(|_| cut.compacted() == self.compacted) {
             Some(digest) => Descent::of_comparison(cut.follows_digest(digest)),
             None => Ok(Descent::NeedsJoin),
@@ -128,8 +136,8 @@ impl Tip {
 }
 
 impl Archive {
-    /// Returns the end of a group's newest timeline. `lowest` is the earliest timeline that the group's term allows, and is used if the
-    /// bucket has no later one.
+    /// Returns the end of a group's newest timeline. `lowest` is the earliest timeline that the group can be in, because each of its
+    /// quorum recoveries has started a new one. `lowest` is used if the bucket has no later timeline.
     pub fn tip(&self, lowest: Timeline) -> Result<Tip, Error> {
         let timeline_numbers = self
             .bucket
@@ -178,6 +186,7 @@ impl Archive {
 
     /// Resolves [`Descent::NeedsJoin`]: reads the whole chain, compacts it like the group, and compares the digests.
     pub fn descent_by_join(&self, tip: &mut Tip, cut: &Cut) -> Result<Descent, Error> {
+        // The plan lists the objects that a restore to the chain's end would read.
         let plan = Plan::of_run(&tip.objects);
         // Without a scratch file (`None`), the join only checks the objects, and produces no snapshot.
         let mut join = Join::new(plan.moment.revision, None);

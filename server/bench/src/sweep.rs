@@ -69,10 +69,9 @@ pub(super) fn run(args: &AppendBenchArgs, plan: &Plan, stop: &Stop) -> Result<Sw
             ..*plan
         };
         let dir = WorkDir::create(work.path(), MARGIN_BYTES, args.place.keep)?;
-        // `.0` is the run's report.
-        sweep
-            .cells
-            .push(append_to_log(args.writes.into(), args.payload, &plan, &dir, stop, &bar)?.0);
+        let (report, _sync_count) =
+            append_to_log(args.writes.into(), args.payload, &plan, &dir, stop, &bar)?;
+        sweep.cells.push(report);
         bar.inc(1);
     }
     if !args.no_raw {

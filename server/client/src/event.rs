@@ -169,8 +169,8 @@ fn connection_fields(info: Option<&ConnectionInfo>) -> Vec<(&'static str, String
 }
 
 fn time_text(timestamp: Option<Timestamp>) -> String {
-    let known = timestamp.filter(|time| VALID_SECONDS.contains(&time.seconds));
-    let Some(Timestamp { seconds, nanos }) = known else {
+    let valid_time = timestamp.filter(|time| VALID_SECONDS.contains(&time.seconds));
+    let Some(Timestamp { seconds, nanos }) = valid_time else {
         return "-".to_owned();
     };
     let whole_seconds = Timestamp { seconds, nanos: 0 }.to_string();

@@ -72,14 +72,15 @@ pub struct Directory {
     group_bytes: BTreeMap<u32, u64>,
     /// The newest sighting of each group, which the next tick processes.
     sightings: BTreeMap<u32, Sighting>,
-    /// The replicas that a record lists but their node reports as missing, by group and node. The next tick processes them.
+    /// The replicas that a record lists but their node reports as missing, by group and node. The next tick removes such a voter.
     ///
-    /// - `Some(revision)` is a new report. It counts only if the group's record still has that revision.
-    /// - `None` is a report that has passed that check. It is kept because the group's current move must be undone first.
+    /// - `Some(revision)` is a new report. It is ignored unless the group's record still has the revision that the node has seen.
+    /// - `None` is a report that an earlier tick has accepted. The removal waits until another move of the group has been undone.
     missing_replicas: BTreeMap<(u32, u32), Option<u64>>,
     /// The voters that are reported as unfit (without usable state, stalled or unreachable), by group and node.
     unfit: BTreeMap<(u32, u32), UnfitVoter>,
-    /// The groups for which a node has reported a history that diverges from the recorded one, after a forced quorum recovery.
+    /// The groups for which a node has reported a log history that diverges from the recorded one. This can happen after an operator
+    /// has forced a group to recover from a lost quorum, if the members that were left out still run.
     rivals: BTreeMap<u32, Rival>,
     /// The progress of each group's current move.
     moves: BTreeMap<u32, MoveProgress>,
@@ -161,8 +162,9 @@ impl Directory {
         let missing_replicas = std::mem::take(&mut report.absent);
         let unfit_voters = std::mem::take(&mut report.unfit);
         let node = report.node.as_ref().map_or(0, |node| node.node_id);
-        // The report's data on groups refers to revisions of the node's catalog, whose version is `report.copy`. Each recovery of the
-        // directory starts a new generation of the records. Revisions of another generation are not comparable, so such data is dropped.
+        // Each recovery of the directory from a lost quorum starts a new generation of the records. Revisions of different generations
+        // are not comparable. The report's data on groups refers to revisions, so it is dropped if the node's catalog (whose version is
+        // `report.copy`) is of another generation.
         let is_same_generation = report
             .copy
             .is_some_and(|copy| copy.generation == self.cluster().generation);
@@ -182,11 +184,11 @@ impl Directory {
             self.missing_replicas.insert((group, node), Some(revision));
         }
         for sighting in sightings {
-            // After a forced quorum recovery, a group can have two leaders with divergent histories. A sighting is credible if it comes
-            // from the history that the record should follow. One that is not credible is kept only while the group has no other.
+            // A group with divergent histories (see `rivals`) can have two leaders. A sighting is credible if it comes from the history
+            // that the record should follow. A group's first sighting is always stored, and only a credible one replaces it.
             let record = self.catalog.group(sighting.group_id);
             if !self.sightings.contains_key(&sighting.group_id)
-                || record.is_none_or(|old| self.is_credible(old, &sighting))
+                || record.is_none_or(|record| self.is_credible(record, &sighting))
             {
                 self.sightings.insert(sighting.group_id, sighting);
             }
@@ -199,11 +201,12 @@ impl Directory {
         self.now = now;
         self.update_planner_nodes();
         self.update_planner_unfit();
-        // A restore ends by swapping the old group for the restored one. That swap needs a transaction of its own, so the other work
-        // waits for the next tick.
+        // A restore from a backup ends when the old group is sealed (closed to clients) and swapped for the restored one. That swap
+        // needs a transaction of its own, so the other work waits for the next tick.
         if let Some(change) = self.finish_sealed_replacement() {
             return change;
         }
+        // The new versions of group records, by group id. Each of the following steps may add to them.
         let mut changed = BTreeMap::new();
         for sighting in std::mem::take(&mut self.sightings).into_values() {
             if let Some(record) = self.record_after_sighting(&sighting) {
@@ -234,6 +237,7 @@ impl Directory {
     /// Returns the number of such nodes that are up, and the ids of all such nodes. Retired (permanently removed) nodes are ignored.
     pub fn behind(&self, cluster: &ClusterRecord) -> (usize, Vec<u32>) {
         let nodes = self.unretired_nodes().map(|node| node.node_id);
+        // `position` returns a version as `(generation, revision)`.
         let has_older_copy = |id: &u32| self.node_statuses[id].catalog_version < position(cluster);
         let behind: Vec<u32> = nodes.filter(has_older_copy).collect();
         let up = behind.iter().filter(|id| self.is_up(**id));

@@ -7,7 +7,8 @@
 //! 1. The disks of a majority of the directory's members are rolled back.
 //! 2. The directory's leader allocates revisions and group ids a second time.
 //! 3. A node with the first history returns, and accepts the new records as updates.
-//! 4. That node serves one tenant's data to another, or deletes that data when the other tenant's group is permanently deleted.
+//! 4. One group id then means two groups. The node serves the old group's data to the new group's clients, or deletes that data
+//!    together with the new group.
 //!
 //! Each leader therefore tags its revisions with a random *tenure id*. A *tenure* is a sequence of revisions with the same id. Two
 //! copies have the same history if they agree on the tenure id of their last common revision, as in Raft's log matching (Raft §5.3).
@@ -99,34 +100,38 @@ impl Catalog {
         if own.directory_id != other.directory_id {
             return false;
         }
-        // The comparison uses the older of the two generations.
+        // `own` and `other` are the two cluster records. The lists of tenures come from the directory's own record, in the older of the
+        // two generations.
         let directory_group_id = directory_group(own.generation.min(other.generation));
-        let Some(theirs) = records
+        let Some(other_directory) = records
             .groups
             .iter()
             .find(|group| group.group_id == directory_group_id)
         else {
-            // An update in which a tenure begins always includes the directory's own record. This update does not, so all its
-            // revisions have the id `other.tenure`. The ids can be compared only if this catalog's revision is among them. Revision 0 marks
-            // a new node's partial copy (`Catalog::introduction`), which has no history to compare.
+            // The update lacks the directory's own record, so no tenure begins in it. All revisions from `records.since` to
+            // `other.revision` therefore have the id `other.tenure`. If this catalog's revision is among them, its id must be the same.
+            // Revision 0 marks a new node's partial copy (`Catalog::introduction`), which has no history to compare.
             return own.generation == other.generation
                 && (records.since..=other.revision).contains(&own.revision)
                 && own.revision > 0
                 && differ(own.tenure, other.tenure);
         };
-        let Some(ours) = self.group(directory_group_id) else {
+        let Some(own_directory) = self.group(directory_group_id) else {
             return false;
         };
-        let common_revision = last_revision(own, ours).min(last_revision(other, theirs));
+        let common_revision =
+            last_revision(own, own_directory).min(last_revision(other, other_directory));
         differ(
-            tenure_at(Some(ours), common_revision),
-            tenure_at(Some(theirs), common_revision),
+            tenure_at(Some(own_directory), common_revision),
+            tenure_at(Some(other_directory), common_revision),
         )
     }
 }
 
-/// Returns the last revision that `copy` has of the generation whose group record is `directory`. For an earlier generation, the
-/// recovery has stored that revision in the group record.
+/// Returns the last revision that a catalog has of one generation. `copy` is the catalog's cluster record, and `directory` is the
+/// directory's own record of that generation.
+///
+/// If the generation has ended, the recovery that ended it has stored its last revision in `directory`.
 fn last_revision(copy: &ClusterRecord, directory: &GroupRecord) -> u64 {
     if directory.group_id == directory_group(copy.generation) {
         copy.revision

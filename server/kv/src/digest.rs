@@ -11,8 +11,6 @@
 //! | A log entry tells the members to compare their states | the [`Digest::fingerprint`] of the other members |
 //!
 //! The hash functions must never change: the sums are stored, and members of different versions compare them.
-//!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -48,6 +46,7 @@ pub(crate) struct Sum(pub u64);
 impl Sum {
     /// Returns the hash of a change whose row has this [`checksum`](crate::rows::checksum).
     pub fn of_change(revision: Revision, checksum: u32) -> Self {
+        // As in etcd, `main` numbers a write request, and `sub` numbers the changes within that request.
         let sub_and_checksum = u64::from(revision.sub) << 32 | u64::from(checksum);
         let parts = [revision.main.to_le_bytes(), sub_and_checksum.to_le_bytes()];
         Self(xxh3_64(parts.as_flattened()))

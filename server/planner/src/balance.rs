@@ -1,6 +1,8 @@
 //! Plans moves that even out the load of the nodes in one cell (a set of nodes that share groups). `Planner::round` calls this module
 //! after it has planned the more urgent moves.
 //!
+//! A *move* takes one replica of a group from a source node to a target node. A `Host` is the planner's state for one node.
+//!
 //! Each node should get its *share*: a part of the load in proportion to its *weight*, which is its disk capacity. A node is *uneven*
 //! if its load is too far from its share. Balancing has two stages:
 //!
@@ -40,9 +42,11 @@ impl Planner {
         }
     }
 
-    /// Returns the groups of a node that may be moved for balance or disk space. This excludes a group that must not move (`hold`),
-    /// is already moving, has voters chosen by the operator (`destination`), or stores the cluster's metadata (`is_essential`).
-    /// Each voter of a movable group is up, is not leaving the cluster, and is in the node's cell.
+    /// Returns the groups of a node that may be moved for balance or disk space. A group is excluded if:
+    /// - it must not move (`hold`), or is already moving;
+    /// - the operator has chosen its voters (`destination`);
+    /// - it stores the cluster's metadata (`is_essential`);
+    /// - one of its voters is down, is leaving the cluster, or is in another cell.
     pub(crate) fn movable_groups(&self, node: u32) -> Groups {
         let host = &self.hosts[&node];
         let is_usable = |voter: &Host| {
@@ -62,7 +66,8 @@ impl Planner {
         movable.map(|(id, group)| (id, group.bytes)).collect()
     }
 
-    /// Starts moves that even out the replica counts. Returns `true` if it finds no such move, neither one that starts nor one that waits.
+    /// Starts moves that even out the replica counts. Returns whether the counts are as even as moves can make them. The result is
+    /// `false` if a move has started, or has to wait for a busy target.
     fn balance_replicas(&mut self, nodes: &[u32], round: &mut Round) -> bool {
         let shares = Shares::new(self, nodes, Measure::Replicas);
         let mut groups_by_node = FxHashMap::<u32, Groups>::default();
@@ -76,11 +81,11 @@ impl Planner {
             for (from, to) in self.uneven_pairs(nodes, &shares) {
                 let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
                 // The move must lower the sum of `replicas² / weight`. It adds `2 * (replicas + 0.5) / weight` at the target, and removes
-                // `2 * (replicas - 0.5) / weight` at the source.
+                // `2 * (replicas - 0.5) / weight` at the source. With equal weights, the source needs two replicas more than the target.
                 let improves_balance = (target.replicas as f64 + 0.5) / target.weight
                     < (source.replicas as f64 - 0.5) / source.weight;
-                // The emptiest targets come first. If one of them was busy, the source saves its surplus replicas for a later round. It
-                // gives them to another target only if that target is uneven too.
+                // The emptiest targets come first, so a waiting source waits for an emptier target than this one. The source saves its
+                // surplus replicas for that busy target, unless this target is uneven and needs them too.
                 let is_target_uneven = target.is_uneven[Measure::Replicas as usize];
                 let is_saved_for_busy_target = waiting_sources.contains(&from) && !is_target_uneven;
                 let zones_allow_move =
@@ -157,7 +162,8 @@ impl Planner {
         groups_by_node: &FxHashMap<u32, Groups>,
     ) -> Option<(u32, u32)> {
         let (source, target) = (&self.hosts[&from], &self.hosts[&to]);
-        // The *gap* is the number of bytes whose transfer would give both nodes the same load per weight.
+        // The *gap* is the number of bytes whose transfer would give both nodes the same load per weight. With equal weights and loads
+        // of 100 and 60, the gap is 20.
         let gap = (source.bytes as f64 * target.weight - target.bytes as f64 * source.weight)
             / (source.weight + target.weight);
         let &(small, small_bytes) = groups_by_node[&to]
@@ -225,17 +231,22 @@ impl Planner {
     /// Returns a node's movable groups, sorted by `sort_key(bytes)`. Ties are broken pseudo-randomly, so a constant key shuffles them.
     fn sorted_groups(&self, node: u32, sort_key: fn(u64) -> u64) -> Groups {
         let mut groups = self.movable_groups(node);
-        // `!node` gives another hash than the one that broke ties when these groups were placed on `node`.
+        // `tie_breaker` is a hash. Placement has used `tie_breaker(id, node)` to put these groups on `node`, so the bitwise complement
+        // `!node` serves to get an independent order.
         groups.sort_unstable_by_key(|(id, bytes)| (sort_key(*bytes), tie_breaker(*id, !node)));
         groups
     }
 
-    /// Whether the group may move from `from` to `to`. The move must keep the group's spread over zones, and `to` must have ample
-    /// disk space. The group's leader must be able to send two more snapshots, because it may lead both groups of an exchange.
+    /// Whether the group may move from `from` to `to`. The conditions are, in order:
+    /// 1. The group has no move in progress.
+    /// 2. The group's spread over zones gets no worse. `zone_peers` counts its voters other than `from` in the given node's zone.
+    /// 3. `to` is not a voter yet, and shares no address with a voter that remains.
+    /// 4. `to` has no failed replica of this group.
+    /// 5. The group's leader can send two more snapshots at once. It needs two, because it may lead both groups of an exchange.
+    /// 6. `to` has ample disk space for the group. `lowest_fill` is the used fraction of the cell's emptiest disk, for comparison.
     fn may_move(&self, id: u32, from: u32, to: u32) -> bool {
         let group = &self.groups[&id].group;
         group.moving.is_none()
-            // `zone_peers` counts the group's other voters in the zone of the given node.
             && self.zone_peers(group, Some(from), to) <= self.zone_peers(group, Some(from), from)
             && self.may_join(group, Some(from), to)
             && !self.has_failed(id, to)

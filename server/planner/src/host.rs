@@ -25,8 +25,9 @@ pub(crate) struct Host {
     pub current_replicas: usize,
     /// The number of groups in which the node will be a voter after the moves in progress. The planner compares loads by this number.
     pub replicas: usize,
-    /// `replicas`, split by group size: index `n` counts the replicas of groups with `n` voters. Index 0 instead counts the replicas
-    /// that balancing does not divide among the zones, such as those that the operator has placed.
+    /// `replicas`, split by the groups' numbers of voters, from which balancing derives each zone's share. Index 3, for example, counts
+    /// the replicas of groups with three voters. Index 0 is special: it counts the replicas that must stay in their zone, such as
+    /// those that the operator has placed.
     pub replicas_by_size: [usize; MAX_REDISTRIBUTED_VOTERS + 1],
     /// The total size of the replicas that `replicas` counts.
     pub bytes: i128,
@@ -41,7 +42,7 @@ pub(crate) struct Host {
     /// The number of groups whose preferred leader (the voter that should lead the group) is this node.
     pub leads: usize,
     /// Whether the node's load is too far from its fair share, for each [`Measure`](crate::shares::Measure): replicas, then bytes.
-    /// A node that is already uneven must come closer to its share to count as even again, which gives balancing its hysteresis.
+    /// The flag is stored for hysteresis: it is set at a larger deviation than the one at which it is cleared.
     pub is_uneven: [bool; 2],
 }
 
@@ -94,8 +95,8 @@ impl Host {
         matches!(self.node.wish, Wish::Active | Wish::Maintenance)
     }
 
-    /// Whether the node is expected to remain in the cluster with its replicas. It is either in maintenance, or active and not dead.
-    /// Unlike `is_meant_to_stay`, this excludes an active node that has died. A staying node may be temporarily down.
+    /// Whether the node is expected to keep its replicas, although it may be temporarily down. This is `is_meant_to_stay` without
+    /// the active nodes that are dead.
     pub fn is_staying(&self) -> bool {
         self.is_meant_to_stay() && !self.needs_replacement()
     }

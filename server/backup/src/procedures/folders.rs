@@ -35,7 +35,7 @@ pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, St
         Fallback::OtherThan(own) => ids.retain(|id| *id != own),
         Fallback::Prefer(_) | Fallback::TheOnlyOne => {}
     }
-    let line = |&directory: &u64| {
+    let candidate_line = |&directory: &u64| {
         let bucket = Arc::clone(bucket);
         let text = describe(Archive { bucket, directory }).unwrap_or_else(|it| it.to_string());
         format!("\n  {directory}: {text}")
@@ -47,15 +47,15 @@ pub(super) fn choose(bucket: &Arc<Bucket>, fallback: Fallback) -> Result<u64, St
         [only] => Ok(only),
         _ => Err(format!(
             "the bucket has several clusters: choose one with --directory{}",
-            ids.iter().map(line).collect::<String>()
+            ids.iter().map(candidate_line).collect::<String>()
         )),
     }
 }
 
 /// Describes a cluster's backup by its number of tenants, its newest write, and the clusters that its tenants were restored from.
 fn describe(archive: Archive) -> Result<String, Error> {
+    // A tenant is one user's database. `is_served` selects the one group that currently holds each tenant.
     let tenants = Tenants::read(archive)?;
-    // A tenant is one user's database. Each live tenant has one group.
     let live: Vec<_> = tenants.groups().filter(|it| is_served(it)).collect();
     let mut newest = Time::default();
     for group in live.iter().map(|group| group.group_id) {

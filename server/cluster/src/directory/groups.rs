@@ -1,18 +1,18 @@
 //! Creates, updates and deletes the records of groups in the directory, which is the cluster's metadata group.
 //!
-//! The directory's planner chooses the nodes of a group's voters, unless the operator has pinned the group to place them manually.
+//! The directory's leader calls `create_groups`, `update_group`, `delete_group` and `undelete_group` for an operator's requests. Each
+//! validates its request against the current records (`self.catalog`), and returns a `Change` that the caller commits.
 //!
-//! A deleted group keeps its data until it is purged. A group that has not been deleted is *live*.
+//! In a record, `voters` is the wanted number of voters, and `nodes` lists the current voters with data. The directory's planner
+//! chooses those nodes, unless the operator has *pinned* the group to place them manually. An id or a number of 0 means none.
+//!
+//! A group is *live* until it is deleted. A deleted group keeps its data until it is *purged*.
 //!
 //! A rename or deletion takes effect through a *fence*: an entry in the group's own log, after which the group refuses its former
 //! name or all clients. The record's `pending` field is set until the group has committed that entry.
 //!
-//! A restore loads a backup into a new group, the *import*. The import is the `successor` of the group that it replaces, and that
-//! group is its `predecessor`. The import takes over the *tenant*, which is the identity in the old group's client certificates.
-//!
-//! In a record, `voters` is the wanted number of voters, and `nodes` lists the current voters with data. After the operator has lowered
-//! `voters`, `former_voters` remembers the previous number. The console warns about the group until that number is restored, or until
-//! the operator confirms the lower one. An id or a number of 0 means none.
+//! A restore from a backup replaces a group with a new one, the *import*. The old record's `successor` and the import's `predecessor`
+//! link the two. The import takes over the *tenant*: the id in the clients' certificates.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -33,8 +33,10 @@ use crate::{Change, address, is_directory, is_live, list};
 /// The maximum total size of the keys and values of a group's labels. Every node keeps them in memory.
 const MAX_LABEL_BYTES: usize = 4096;
 
-/// Returns the tombstone of a group, which is the record that remains after its purge. The tombstone keeps the generation numbers of
-/// the newest and the oldest valid credentials, because a restore must not make revoked credentials valid again.
+/// Returns the tombstone of a group, which is the record that remains after its purge.
+///
+/// Client credentials are issued in numbered generations, and those below `oldest_credential_generation` are revoked. The tombstone
+/// keeps the generation numbers, because a restore must not make revoked credentials valid again.
 pub(super) fn to_tombstone(group: GroupRecord) -> GroupRecord {
     let generations = group.policy.map(|policy| Policy {
         credential_generation: policy.credential_generation,
@@ -55,6 +57,7 @@ pub(super) fn to_tombstone(group: GroupRecord) -> GroupRecord {
 
 /// Allocates the id of a new group.
 pub(super) fn allocate_group_id(cluster: &mut ClusterRecord) -> Result<u32, Status> {
+    // The ids from `FIRST_DIRECTORY_ID` on are reserved for the directory's own group.
     if cluster.next_group_id >= FIRST_DIRECTORY_ID {
         return Err(Status::resource_exhausted(
             "the directory has used all group ids",
@@ -165,6 +168,7 @@ impl Directory {
         {
             return taken_by(format!("group {owner}"));
         }
+        // `pending` returns the groups whose fence is not committed yet.
         for other in self.catalog.pending() {
             let has_port = other
                 .policy
@@ -345,8 +349,10 @@ impl Directory {
 
     /// Returns the wanted number of voters for a group that the planner manages, or is about to manage.
     ///
-    /// For a pinned group, the number is derived from its current voters. A single voter becomes the cluster's default, if there are
-    /// enough nodes. Any other count becomes 3 or 5.
+    /// For a pinned group, the number follows from its current voters:
+    /// - 1 becomes the cluster's default, if there are enough active nodes for that.
+    /// - 2 or 3 becomes 3.
+    /// - 4 or more becomes 5.
     pub(super) fn managed_voters(&self, group: &GroupRecord) -> u32 {
         let default = self.cluster().default_voters;
         if !group.is_pinned {
@@ -362,8 +368,10 @@ impl Directory {
 
     /// Sets the wanted number of voters, and updates `former_voters`.
     ///
-    /// `former_voters` is the number before it was first lowered, capped at three or at the cluster's default if that is higher.
-    /// It becomes 0 when the new number reaches that value.
+    /// `former_voters` marks a group whose number of voters was lowered below normal, so that the web console warns about it. The field
+    /// holds the number that ends the warning: the previous number, or the normal one if that is lower.
+    ///
+    /// For example, if 3 is normal, a change from 5 to 3 sets no mark. A change from 5 to 1 sets 3, and a return to 3 clears the mark.
     pub(super) fn set_voters(&self, group: &mut GroupRecord, voters: u32) {
         let normal_voters = self.cluster().default_voters.max(3);
         let former = group.former_voters.max(group.voters).min(normal_voters);
@@ -380,6 +388,7 @@ impl Directory {
         let name = label(group);
         let refuse = |why: String| Err(Status::failed_precondition(why));
         // A request that repeats the current number of voters, or pins a pinned group, confirms that a lowered number is intended.
+        // That ends the warning (see `set_voters`).
         let pins_again = group.is_pinned && request.is_pinned == Some(true);
         if request.voters == group.voters || pins_again {
             group.former_voters = 0;
@@ -400,7 +409,7 @@ impl Directory {
                 group.voters = self.managed_voters(group);
                 group.is_pinned = false;
             }
-            // The group is not pinned. The request only drops the nodes that the operator has chosen for it.
+            // The group is not pinned. The request only drops its `destination`, the nodes that the operator has chosen for its voters.
             Some(false) => group.destination.clear(),
             None => {}
         }
@@ -415,7 +424,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Applies the parts of a request that change the group's number of voters, or choose their nodes (its `destination`).
+    /// Applies the parts of a request that change the group's number of voters, or choose their nodes.
     fn update_placement(
         &self,
         group: &mut GroupRecord,
@@ -433,7 +442,8 @@ impl Directory {
         }
         let destination: BTreeSet<u32> = request.destination.iter().copied().collect();
         let destination_count = u32::try_from(request.destination.len()).unwrap_or(u32::MAX);
-        // A request gives the number of voters, their nodes, or both. 0 means that no number is given.
+        // A request gives the number of voters, their nodes, or both. `voters_or_default` accepts 1, 3 or 5, and replaces 0 (not given)
+        // with its second argument.
         let requested_voters = voters_or_default(request.voters, 0)?;
         // The number of nodes takes precedence, and is validated in the same way.
         let voters = voters_or_default(destination_count, requested_voters)?;
@@ -478,6 +488,8 @@ impl Directory {
     }
 
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
+    ///
+    /// `pending.purges` makes the purge follow as soon as the fence is committed.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         // A name that no live group has refers to the most recently deleted group with that name.
         let old = self.find_ordinary_group(&request.group).or_else(|status| {
@@ -528,6 +540,7 @@ impl Directory {
         }
         let mut new = old.clone();
         if old.state() == State::Deleted {
+            // Cancel a purge that waits for the deletion's fence.
             if let Some(pending) = &mut new.pending {
                 pending.purges = false;
             }

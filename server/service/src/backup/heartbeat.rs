@@ -4,6 +4,8 @@
 //! to Raft's heartbeats. It has one *claim* for each group: where the group's backup ends, and until which time it is complete.
 //!
 //! `Shipper`, the node's backup uploader, collects the claims and runs `send_heartbeats` as a task.
+//!
+//! The *directory* is the Raft group that stores the cluster's metadata, its *records*. The records are backed up too.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +22,10 @@ use crate::groups::{Backend, records};
 /// The last heartbeat that was uploaded.
 #[derive(Default)]
 pub(super) struct Sent {
-    /// Which of the node's two heartbeat objects was written. The node overwrites them alternately.
+    /// Which of the node's two heartbeat objects was written. The node overwrites them alternately, so one is always intact.
     slot: bool,
     time: Time,
-    /// Each group's id, and the end of its backup as a timeline (a branch of the group's history), a revision and a log index.
+    /// Where each group's backup ends, as `(group id, (timeline, revision, log index))`. A timeline is a branch of the group's history.
     ends: Vec<(u32, (u64, i64, u64))>,
 }
 
@@ -38,17 +40,18 @@ fn wall_time(at: Duration, wall: impl Fn() -> Time, monotonic: impl Fn() -> Dura
 impl Shipper {
     /// Records a claim for the next heartbeat.
     ///
-    /// The claim's time is capped at this node's last contact with the leader of the directory, the cluster's metadata group.
-    /// Otherwise: 1. a group's leader is frozen or cut off; 2. its successor accepts writes; 3. the old leader claims that the
-    /// group was idle.
+    /// The claim's time is capped at this node's last contact with the directory's leader. The cap prevents this false claim:
+    /// 1. This node leads a group, and is then frozen or cut off.
+    /// 2. A new leader accepts writes, which this node does not see.
+    /// 3. This node claims that the group was idle, so that its backup is complete up to the present.
     pub(super) fn record_claim(&self, mut claim: Claim) {
         let contact = self.node.gate.backend().records().contact();
-        let contact = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
-        claim.complete_millis = claim.complete_millis.min(contact.0);
+        let contact_time = contact.map_or(Time(0), |it| wall_time(it.at, Time::now, records::now));
+        claim.complete_millis = claim.complete_millis.min(contact_time.0);
         let mut next_heartbeat = self.next_heartbeat.lock();
         if let Some(earlier) = next_heartbeat.claims.get_mut(&claim.group) {
-            // If the clock was set back, the earlier claim's time is in the future. That time is cleared, because it would
-            // otherwise take precedence over the new claim's time.
+            // `note` keeps the later of the two claims. If the clock was set back, the earlier claim's time lies in the future and
+            // would win. `retract_after` clears such a time.
             earlier.retract_after(Time::now());
         }
         next_heartbeat.note(claim);
@@ -74,7 +77,7 @@ impl Shipper {
             return;
         }
         let mut sent = Arc::clone(&self.last_heartbeat).lock_owned().await;
-        // The directory's leader adds a claim for the backup of those records.
+        // If this node leads the directory, it adds a claim for the backup of the records.
         self.claim_records();
         let is_group_backed_up = |group: u32| {
             let catalog = self.node.gate.backend().catalog();

@@ -77,7 +77,12 @@ impl Agent {
         })
     }
 
-    /// Recovers the directory: creates it again on this node, with a higher generation number.
+    /// Recovers the directory: creates it again on this node, with a higher generation number. When two copies of the records meet,
+    /// the one with the higher generation wins.
+    ///
+    /// 1. This node collects the copies of the survivors, which are the nodes that the request does not declare lost.
+    /// 2. `Recovery` builds the new records from those copies.
+    /// 3. The survivors store the new records, and then this node does.
     pub async fn recover(&self, request: RecoverRequest) -> Result<Changed, Status> {
         self.check_enrolled()?;
         // A barrier is an empty request, which succeeds only if the directory has a leader.
@@ -88,7 +93,7 @@ impl Agent {
         // grants one claim at a time. The claim's id is this node's incarnation, the random id of its disk.
         let claim = self.node.about.incarnation;
         let wants_records = true;
-        let own = self
+        let own_description = self
             .describe_and_claim(DescribeRequest {
                 wants_records,
                 claim,
@@ -96,7 +101,7 @@ impl Agent {
             .await?;
         let mut recovery = Recovery::new(
             self.node.about.node,
-            own.records.unwrap_or_default(),
+            own_description.records.unwrap_or_default(),
             request.lost_nodes,
         );
         let (records, survivors) = loop {
@@ -111,8 +116,10 @@ impl Agent {
                 Next::CreateDirectory(records, survivors) => break (records, survivors),
             }
         };
-        // The survivors store the new records before this node does. Otherwise: 1. this node stores them and fails; 2. the others
-        // recover with a lower generation; 3. this node returns, and its outdated records win.
+        // The survivors store the new records before this node does. The other order could lose changes:
+        // 1. This node stores the records and fails.
+        // 2. The others run their own recovery. Its generation may be lower, because the number also depends on the recovering node's id.
+        // 3. This node returns, and its outdated records win.
         for node in &records.nodes {
             let id = NodeId::new(node.node_id).filter(|id| survivors.contains(id));
             if let Some((id, address)) = id.zip(address(&node.raft_address)) {
@@ -134,7 +141,8 @@ impl Agent {
         let enrolling = self.enrolling.lock().await;
         self.enrol(records).await?;
         drop(enrolling);
-        // This request adds no nodes. It returns when the new directory has a leader and the nodes have reported to it.
+        // `Adopt` adds nodes to the directory. This empty request only waits until the new directory has a leader, and the
+        // nodes have reported to that leader.
         let outcome = self.submit(Order::Adopt(AdoptRequest::default())).await?;
         Ok(outcome.changed.unwrap_or_default())
     }

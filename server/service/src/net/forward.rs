@@ -6,8 +6,8 @@
 //! Forwarding matters because etcd's clients rotate through their endpoints, and do not retry a write. Suppose that one of three
 //! endpoints has a failed disk, or lacks the group's data. Without forwarding, a third of the writes would fail.
 //!
-//! The dispatcher passes such a call to the `Forwarder`, and it then takes these steps:
-//! 1. [`route`] decides whether the call is forwarded, and [`members`] lists the nodes to try.
+//! The node's request dispatcher passes such a call to the `Forwarder`. The steps are:
+//! 1. [`route`] decides whether the call is forwarded, and [`members`] lists the nodes to try: the members of the call's group.
 //! 2. [`offer`] sends the call to one member after another, with the client's identity in its headers ([`envelope`]). If all
 //!    decline, a second round offers the call as a last resort.
 //! 3. On each member, [`receive`] accepts or declines the call by its [`Fitness`], which says how well its replica can serve.
@@ -71,11 +71,11 @@ const DECLINED: &str = "multiraft-declined";
 /// - In a response, it means that the member declines now, but would accept the call in the second round.
 /// - In a request, it marks the second round.
 const LAST_RESORT: &str = "multiraft-leaderless";
-/// Sent with [`LAST_RESORT`] by a member whose disk hangs or is full ([`Fitness::Sick`]), as opposed to a member that
-/// waits for a leader or is catching up ([`Fitness::Waiting`]).
+/// A response header that accompanies [`LAST_RESORT`] if the member's disk hangs or is full ([`Fitness::Sick`]). Without this
+/// header, the member only waits for a leader or is catching up ([`Fitness::Waiting`]).
 const SICK: &str = "multiraft-sick";
-/// Sent with [`LAST_RESORT`] and [`SICK`] by a leader whose disk is full ([`Fitness::FullLeader`]). Earlier releases ignore this
-/// header, and treat the member as [`Fitness::Sick`].
+/// A response header that accompanies [`SICK`] if the member is the leader and its disk is full ([`Fitness::FullLeader`]). Earlier
+/// releases ignore this header, and treat the member as [`Fitness::Sick`].
 const LEADS: &str = "multiraft-leads";
 /// How long a call waits for the local replica to catch up after its start (its *replay*), before the call is forwarded. Most replays
 /// take one round trip.
@@ -124,12 +124,12 @@ pub(crate) enum ForwardTarget {
 
 /// The nodes that may serve a call.
 pub(crate) struct Route {
-    /// The group's name or id, as the client gave it. The receiver looks a name up again, because it may have moved to another group.
-    /// `None` if the call addresses a node.
+    /// The group's name or id, as the client gave it, or `None` if the call addresses a node. The receiver looks a name up again,
+    /// because the name may belong to another group by then.
     group_ref: Option<GroupRef>,
     /// The id of the group, if it is known here.
     group_id: Option<GroupId>,
-    /// Whether the nodes come from the group's record in the catalog, instead of a local membership.
+    /// Whether `members` comes from the group's record in the catalog, instead of the Raft membership that this node knows.
     is_from_catalog: bool,
     members: Members,
 }
@@ -162,7 +162,8 @@ impl Forwarder {
         self.node.transport.tunnels()
     }
 
-    /// Finds the group and the credentials of a call, and stores them in the request. The group's metrics are attached to `open_call`.
+    /// Finds the group and the credentials of a call, and stores them in the request. The group's metrics are attached to `open_call`,
+    /// which tracks the call's resource usage.
     ///
     /// Returns `None` on an error. The call's handler then meets the same error, and reports it.
     pub fn resolve<B>(
@@ -182,7 +183,7 @@ impl Forwarder {
         Some(resolved)
     }
 
-    /// Finds the group and the credentials of a call. A refusal is not audited here, because the call's handler audits it.
+    /// Finds the group and the credentials of a call. A refusal is not written to the audit log, because the call's handler does that.
     fn resolve_without_audit(
         &self,
         metadata: &MetadataMap,
@@ -258,7 +259,7 @@ impl Forwarder {
                     self.agent.await_current_records().await?;
                     is_catalog_current = true;
                 }
-                // The guard waits briefly for a replaying local replica. If that replica catches up, the call is routed again.
+                // `wait_for_replay` returns true if the local replica has just caught up. The call is then routed again, below.
                 ForwardTarget::Nodes(route) if self.wait_for_replay(route).await => {}
                 ForwardTarget::Nodes(route) => {
                     let outcome = offer.send_to_members(route).await;
@@ -289,7 +290,7 @@ impl Forwarder {
             target = self.route(&mut request, method, protocol)?;
             offer.head = request.into_parts().0;
         }
-        // The node is "fenced" after its log or store has failed. The flag tells the client that another node can serve the call.
+        // This node serves the call, unless it is "fenced": its log or store has failed. `ELSEWHERE` tells the client to try another node.
         if self.node.host.metrics().fenced.get() != 0 {
             return Err(with_flag(BackendError::Fenced.into(), ELSEWHERE));
         }
@@ -327,10 +328,12 @@ impl Forwarder {
         Ok(())
     }
 
-    /// Fails with UNAVAILABLE if no member has accepted a stream, this node does not know the stream's group name, and that name
-    /// could belong to a local replica that has no state yet.
+    /// Checks a call that no member has accepted. Fails with UNAVAILABLE if all of these hold:
+    /// - The call is a stream, such as a watch.
+    /// - This node does not know the group name that the call gives.
+    /// - A local replica has no data or is still catching up, so the name could be that replica's.
     ///
-    /// etcd's clients then reopen the stream at another endpoint. `NOT_FOUND` would end it for good.
+    /// etcd's clients reopen the stream at another endpoint after UNAVAILABLE. `NOT_FOUND` would end the stream for good.
     fn refuse_stream_if_name_may_be_local(
         &self,
         route: &Route,

@@ -41,17 +41,17 @@ impl Operations {
         // Fails if this node has not joined a directory.
         self.agent.cluster()?;
         // `await_current_records` waits until the local copy (the catalog) has all acknowledged changes.
-        let confirmed = self.agent.await_current_records().await;
+        let catch_up_result = self.agent.await_current_records().await;
         let catalog = self.node.gate.backend().catalog();
         // A copy that may be stale cannot prove that a group does not exist.
-        let find = |group: &String| match (catalog.find(group), &confirmed) {
-            (Err(status), Err(confirm_error)) if status.code() == Code::NotFound => {
-                Err(confirm_error.clone())
+        let find = |group: &String| match (catalog.find(group), &catch_up_result) {
+            (Err(status), Err(catch_up_error)) if status.code() == Code::NotFound => {
+                Err(catch_up_error.clone())
             }
             (found, _) => found.cloned(),
         };
         // A deleted group keeps its data for a while, and is then purged. Both kinds are listed only on request.
-        // The directory's own group is never listed.
+        // The list of all groups never includes the directory's own group.
         let is_listed = |group: &&GroupRecord| {
             let is_wanted = match group.state() {
                 group_record::State::Deleted => request.with_deleted,

@@ -53,6 +53,7 @@ impl Operations {
             addresses,
             ..ConfChange::new(Transition::Auto, updates)
         };
+        // `self.change` proposes the change, and retries until the predicate holds.
         let changing = self.change(group, change, |membership| {
             membership.members == wanted.members
         });

@@ -49,7 +49,8 @@ impl<B: Backend> ElectionService<B> {
         let name = request.into_inner().name;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let gate = self.gate.clone();
-        // Reserve memory for three copies of the name: the queue's prefix, and the start and the end of its key range.
+        // The stream counts against the group's memory budget for watches. It keeps three copies of the name: the queue's prefix, and
+        // the start and the end of its key range.
         let reservation = gate.tenants().room_for_watch(group, 3 * name.len());
         let reservation = reservation.ok_or(BackendError::Busy)?;
         Ok(produce(move |sink| async move {
@@ -67,6 +68,7 @@ impl<B: Backend> Election for ElectionService<B> {
         let (binding, credentials) = Binding::of(&self.gate, &request)?;
         let group = binding.group;
         let CampaignRequest { name, lease, value } = request.into_inner();
+        // A request without a lease gets a new one.
         let lease = grant_if_none(&binding.gate, group, &credentials, lease).await?;
         let queue = WaitQueue::new(binding.gate.clone(), group, credentials, &name);
         let (entry, header) = binding

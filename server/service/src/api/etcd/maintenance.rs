@@ -4,8 +4,9 @@
 //! `Gate::ask` queries the local state machine.
 //!
 //! A group's alarms have three sources:
-//! - A client raises a *client alarm* through the `Alarm` call. It is stored in the group's options until a client disarms it.
-//! - A node raises CORRUPT for a member whose state differs from the others. That alarm is stored too, but apart from the options.
+//! - A client raises a *client alarm* through the `Alarm` call. It is stored in the group's replicated settings, its *options*, until
+//!   a client disarms it.
+//! - A node raises CORRUPT for a member whose state differs from the others. That alarm is replicated too, but is not an option.
 //! - A node reports NOSPACE while its disk is full or the group's quota is exhausted. That alarm is not stored, and ends by itself.
 
 use std::sync::Arc;
@@ -162,7 +163,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
             }),
             // The alarm type `None` activates nothing, so the response is empty.
             Ok(AlarmAction::Activate) if request.alarm == AlarmType::None as i32 => alarms.clear(),
-            // `Activate` raises a client alarm, and `Deactivate` disarms one. `change_options` proposes either change to the log.
+            // The request raises a client alarm, or disarms an existing one. `change_options` proposes either change to the log.
             Ok(action) if action == AlarmAction::Activate || is_client_alarm => {
                 match self
                     .gate
@@ -174,7 +175,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     _ => return Err(BackendError::Timeout.into()),
                 }
             }
-            // Only `Deactivate` reaches the next two arms. The first disarms a CORRUPT alarm that a node has raised.
+            // `Deactivate` of a CORRUPT alarm that a node has raised.
             Ok(_) if request.alarm == AlarmType::Corrupt as i32 && alarms.contains(&requested) => {
                 // The proposal needs no credentials, because the caller's permission was checked above.
                 let disarm = command::Request::Alarm(request);
@@ -182,7 +183,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
                     self.gate.propose(group, &Credentials::None, disarm).await?,
                 ));
             }
-            // The requested alarm is not stored, so there is nothing to disarm. The response lists it if it is active, as NOSPACE can be.
+            // `Deactivate` of an alarm that is not stored changes nothing. The response lists it if it is active, as NOSPACE can be.
             Ok(_) => alarms.retain(|active| *active == requested),
             Err(_) => {
                 return Err(Status::invalid_argument(
@@ -267,8 +268,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
     }
 
     async fn snapshot(&self, request: Request<SnapshotRequest>) -> Reply<Self::SnapshotStream> {
-        // `call_gate` serves only this call. Its read barriers (waits before a read) fail if the client chose the group by a name that
-        // the group has since lost.
+        // `call_gate` remembers the name by which the client chose the group. Its barriers fail if the group has lost that name meanwhile.
         let call_gate = self.gate.for_call(&request)?;
         let group = self.gate.admit(&request, Need::Root).await?;
         // Only an operator may take a snapshot without a quorum, because the replica may then have outdated access rules.
@@ -290,7 +290,7 @@ impl<B: Backend> Maintenance for MaintenanceService<B> {
         if self.gate.is_corrupt(group).await {
             return Err(refused(Refusal::Corrupt));
         }
-        // Each part of the snapshot counts against the group's (tenant's) rate limit for background work.
+        // `tenant.bucket` is the group's rate limiter, a token bucket. Each part of the snapshot counts as background work.
         let tenant = self.gate.tenant(group);
         let rate_limited_parts = self
             .operations

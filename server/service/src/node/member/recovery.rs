@@ -72,7 +72,8 @@ impl Node {
         members: Membership,
         database: PathBuf,
     ) -> Result<(), Status> {
-        // `founding` adds the current command format to the membership. `BEGINNING` is the index and term of the first snapshot.
+        // `founding` records in the membership which encoding of log entries this release uses.
+        // `BEGINNING` is the index and term of the first snapshot.
         let (members, state) = (convert::founding(members), Box::new(Database(database)));
         let imported =
             self.parts
@@ -85,8 +86,8 @@ impl Node {
 
     /// Makes this node the group's only member, and then allows connections to peers.
     ///
-    /// The node must have started without connections to its peers.
-    /// Otherwise a running leader would prevent the recovery, or would be deposed by a node that runs on a copy of a member's data.
+    /// The node must have started without connections to its peers, because the old cluster may still have a leader. That leader
+    /// would prevent the recovery. Or this node, if it runs on a copy of a member's data, would depose that leader.
     #[doc(hidden)]
     pub async fn force_new_cluster(&self) -> Result<(), Status> {
         let (host, group, own) = (&self.parts.host, EtcdMember::GROUP, self.parts.about.node);
@@ -96,6 +97,7 @@ impl Node {
             found
                 .ok_or_else(|| Status::failed_precondition("this member has no data to go on with"))
         };
+        // The recovery makes this node the only voter. Once the node leads, each iteration removes one other member, until none is left.
         loop {
             let status = replica_status().await?;
             if let Some(failure) = status.failure {
@@ -107,7 +109,7 @@ impl Node {
             if status.leader == Some(own)
                 && self.parts.gate.backend().read_barrier(group).await.is_ok()
             {
-                // This node was the only voter, or has completed the recovery. Any remaining members, such as learners, are removed.
+                // The node may lead without a recovery, if it was the only voter. Learners can then remain.
                 let members = replica_status().await?.membership.members;
                 match members.into_keys().find(|node| *node != own) {
                     Some(other) => drop(self.operations.remove(group, other).await?),

@@ -15,8 +15,8 @@ use tonic::Status;
 
 /// The approximate size of the events in one response.
 const PART_BYTES: usize = 1 << 20;
-/// Upper bound for the capacity that `EncodedResponse::begin` adds to its output buffer for the events. The caller of `begin`
-/// copies the events into that buffer, in pieces of this size.
+/// The most space that `EncodedResponse::begin` reserves for the events in its output buffer. More is not needed, because the caller
+/// copies the events into that buffer in pieces of this size.
 const MAX_PREALLOCATED_BYTES: usize = 32 << 10;
 /// The protobuf field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
@@ -73,7 +73,9 @@ impl EncodedResponse {
 
 impl Part {
     /// Encodes `events` in parts, because many clients accept only 4 MiB per message. A revision is split between parts only if
-    /// the watcher accepts fragments. `attach_reservation` ties the bytes of each part to their share of the memory budget.
+    /// the watcher accepts fragments.
+    ///
+    /// `attach_reservation` wraps the bytes of each part, so that they count against the memory budget until they are dropped.
     pub fn all(
         events: &[Event],
         accepts_fragments: bool,

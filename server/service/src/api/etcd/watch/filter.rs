@@ -57,6 +57,7 @@ impl WatchFilter {
     /// Returns the changes that are in the filter's range. `by_key` must be sorted by key.
     pub fn within<'a>(&self, by_key: &'a [Arc<Change>]) -> &'a [Arc<Change>] {
         let range = self.range();
+        // An `Edge` is a point between keys. `single(key).start` is the point just before `key`.
         let count_before = |edge: &Edge| {
             by_key.partition_point(|change| ranges::single(&change.kv.key).start < *edge)
         };
