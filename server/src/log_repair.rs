@@ -104,7 +104,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
         affected => format!("may have lost something: {}", groups(affected)),
     });
     lines.push(format!("whole: {}", groups(&plan.whole)));
-    // Copies exist only after a repair. The rest of the function explains how to start one.
+    // Copies exist only after a repair, so this branch reports a completed repair.
     if let Some(copies) = copies {
         let files: Vec<_> = plan.segments.iter().map(|s| s.file_name()).collect();
         let copies = copies.display();
@@ -122,6 +122,7 @@ fn report_text(dir: &Path, outcome: &Outcome) -> String {
         }
         return lines.join("\n");
     }
+    // No repair was made, so the remaining lines explain how to start one.
     // The damage may have destroyed all records of some group, which then appears in neither list.
     if plan.may_hide_groups {
         lines.push(

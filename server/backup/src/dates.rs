@@ -1,7 +1,9 @@
 //! Detects wrong clocks in a backup, so that a restore to a given time does not silently get data from another time.
 //!
-//! A group's leader uploads objects (snapshots and incremental changes) to a bucket. Each object has two timestamps: its name has the
-//! time by its writer's clock, and `stored` is the time by the bucket's clock. This module compares them, and has no I/O.
+//! A group's leader uploads objects (snapshots and incremental changes) to a bucket. `Listed` describes one object in the bucket's
+//! listing. This module has no I/O, and compares an object's two timestamps:
+//! - The *writer's timestamp* is part of the object's name, and comes from the leader's clock.
+//! - The *bucket timestamp* (`stored`) is the time of the upload by the bucket's clock.
 //!
 //! A late bucket timestamp alone does not prove that the writer's clock was behind, because copying a bucket gives all objects the
 //! time of that copy.
@@ -22,7 +24,8 @@ const MIN_UPLOAD_BYTES_PER_SECOND: u64 = 1 << 20;
 const WRONG_CLOCK: &str =
     "a clock may have been wrong, so check that the point is from the right time";
 
-/// An object name that contains its writer's timestamp.
+/// An object name that contains its writer's timestamp. A `Piece` names an upload of a group's data, and a `RecordsName` names an
+/// upload of the cluster's metadata.
 pub trait Stamped {
     fn writer_time(&self) -> Time;
 }
@@ -70,8 +73,10 @@ impl<N: Stamped> Listed<N> {
 /// An object is *backdated* if its writer's timestamp is earlier than both its bucket timestamp and the time of a preceding object.
 /// A backdated object ends at its bucket timestamp.
 ///
-/// That rule prevents this failure: 1. a leader's clock is two hours behind; 2. its upload appears to be two hours older than it is;
-/// 3. a restore to a time within those hours selects that upload, and gets later data.
+/// That rule prevents this failure:
+/// 1. A leader's clock is two hours behind.
+/// 2. Its upload at 12:00 gets the writer's timestamp 10:00.
+/// 3. A restore to 11:00 selects that upload, and gets the data of 12:00.
 pub(crate) fn end_times<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
     let mut latest_preceding = Time::default();
     let end = |object: &Listed<N>| {
@@ -89,10 +94,12 @@ pub(crate) fn end_times<N: Stamped>(history: &[Listed<N>]) -> Vec<Time> {
 
 /// Removes the marks whose times are out of order, and returns whether any was removed.
 ///
-/// A mark records when the group reached a revision. The `marks` belong to the object that follows `previous_object`, and that was
-/// written at `object_time`. A mark is out of order if one of these holds by more than `ORDER_TOLERANCE`:
-/// - Its time is before that of a preceding mark, or after `object_time`.
-/// - Its revision is beyond `previous_object`, but its time is before that object's.
+/// A mark records when the group reached a revision. All `marks` belong to one object, which was written at `object_time`.
+/// `previous_object` is the object before that one.
+///
+/// A mark is out of order if its time breaks one of these rules by more than `ORDER_TOLERANCE`:
+/// - A mark comes after the preceding marks, and before `object_time`.
+/// - A mark with a higher revision than `previous_object` comes after that object.
 pub(crate) fn remove_disordered_marks(
     marks: &mut Vec<Mark>,
     previous_object: Option<&Listed>,
@@ -117,15 +124,14 @@ pub(crate) fn remove_disordered_marks(
 
 /// Returns a warning if a wrong clock may make a restore to `time` select the wrong objects.
 ///
-/// `first_upload` is the earliest bucket timestamp of the backup. If `time` is before it, the bucket may be a later copy, so a large
-/// difference between an object's two timestamps causes no warning by itself.
+/// `first_upload` is the earliest bucket timestamp of the backup.
 pub(crate) fn clock_warning<N: Stamped>(
     history: &[Listed<N>],
     time: Time,
     first_upload: Time,
 ) -> Option<String> {
     let end_times = end_times(history);
-    // The objects before this index count as ended by `time`. The object at this index is the next one.
+    // The number of objects up to and including the last one that has ended by `time`.
     let ended_count = end_times
         .iter()
         .rposition(|end| *end <= time)
@@ -134,27 +140,29 @@ pub(crate) fn clock_warning<N: Stamped>(
     // come from the same clock and so always agree. For example:
     // 1. An object is uploaded at 12:00.
     // 2. The clock is set back by two hours, and the next object gets 10:01 as both of its timestamps.
-    // 3. A restore to 11:00 selects the second object (`last`), although it was written after the one of 12:00 (`latest`).
-    if let Some((last, earlier)) = history[..ended_count].split_last()
+    // 3. A restore to 11:00 selects the second object, although it was written after 12:00.
+    if let Some((selected, earlier)) = history[..ended_count].split_last()
         && let Some(latest) = earlier.iter().map(Listed::capped_time).max()
         && latest > time
-        && latest.minus(BUCKET_TOLERANCE) > last.name.writer_time()
+        && latest.minus(BUCKET_TOLERANCE) > selected.name.writer_time()
     {
-        let writer_time = last.name.writer_time();
+        let writer_time = selected.name.writer_time();
         return Some(format!(
             "{WRONG_CLOCK}: an upload of {writer_time} follows one of {latest}"
         ));
     }
     // The second check compares the two timestamps of each object.
+    // If all uploads are later than `time`, the bucket may be a copy that was made later. A skew alone then causes no warning.
     let may_be_later_copy = time < first_upload;
-    let clocks_disagree = |(at, object): &(usize, &Listed<N>)| {
+    let clocks_disagree = |(index, object): &(usize, &Listed<N>)| {
         // Each clock gives its own answer to whether the object existed at `time`.
         let writer_says_existed = object.name.writer_time() <= time;
         let bucket_says_existed = object.stored <= time;
         // `end_times` has found the object backdated, and has moved its end from the writer's timestamp to after `time`.
-        let end_was_moved_later = writer_says_existed && end_times[*at] > time;
-        // A skew matters in the next object, whose marks give the revision at `time`, and wherever the two answers differ.
-        let skew_matters = *at == ended_count || writer_says_existed != bucket_says_existed;
+        let end_was_moved_later = writer_says_existed && end_times[*index] > time;
+        // The restore finds the revision at `time` in the marks of the first object that ends after `time`.
+        let provides_marks = *index == ended_count;
+        let skew_matters = provides_marks || writer_says_existed != bucket_says_existed;
         end_was_moved_later || (skew_matters && object.is_skewed() && !may_be_later_copy)
     };
     let (_, object) = history.iter().enumerate().find(clocks_disagree)?;

@@ -1,7 +1,9 @@
 //! Suspends the deletion of old backups after a node's start and after a jump of its wall clock.
 //!
-//! Such a suspension is a *hold*. It prevents this failure: 1. a single node stores its backups on a local disk, so their
-//! ages come from its own clock; 2. that clock jumps ahead by a week; 3. all backups but the newest ones look expired.
+//! Such a suspension is a *hold*. It prevents this failure:
+//! 1. A single node stores its backups on a local disk, so their ages come from its own clock.
+//! 2. That clock jumps ahead by a week.
+//! 3. All backups but the newest ones look expired, and are deleted.
 
 use std::time::Duration;
 
@@ -42,7 +44,9 @@ impl Hold {
             // The first reading follows the node's start. `period` is the interval between two rounds of deletions.
             None => self.end = monotonic + self.keep.period().min(HOLD_AFTER_START),
             // `margin` is the extra time for which backups are kept after they expire, so a smaller jump is harmless.
-            Some(last) if last < clock_offset.minus(self.keep.margin().max(MIN_CLOCK_JUMP)) => {
+            Some(previous_offset)
+                if previous_offset < clock_offset.minus(self.keep.margin().max(MIN_CLOCK_JUMP)) =>
+            {
                 tracing::warn!(
                     "the clock has jumped ahead, so this node deletes no backup for the time of --backup-keep"
                 );

@@ -1,13 +1,12 @@
 //! Deletes the objects that no restore point within `--backup-keep` needs.
 //!
-//! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). The group's leader finds the newest base
-//! that is older than all restore points to keep. That base is the *anchor*, and all objects before it are deleted.
+//! The bucket holds two kinds of backups, and each has its own entry point:
+//! - `Archive::thin_group` runs on a group's leader. A group's backup consists of full copies (*bases*) and incremental uploads
+//!   (*slices*). The *anchor* is the newest base that is older than all restore points to keep. All objects before it are deleted.
+//! - `Archive::thin_records` runs on the leader of the *directory*, the group that has a record of each node and group. The directory's
+//!   backup is a series of full copies of all records. The anchor is the newest copy that is old enough, and older ones are deleted.
 //!
-//! The bucket also has copies of the records of the directory, the group that describes the cluster's nodes and groups. The
-//! directory's leader deletes old copies by the same rule. It also erases the objects of each group that the records show as
-//! permanently deleted (*purged*). A missing record never causes a deletion.
-//!
-//! A quorum recovery or a rollback reuses revisions, and so starts a new *timeline* of objects.
+//! A quorum recovery, or a rollback of the disks to an earlier state, reuses revisions. Each starts a new *timeline* of objects.
 //! `docs/internals/backup.md#retention` has the rules.
 
 use std::collections::BTreeSet;
@@ -51,8 +50,10 @@ impl Keep {
         self.0.min(HOUR)
     }
 
-    /// Returns the objects before the first one that is recent by both clocks. Only these are candidates for the anchor, because an old
-    /// timestamp after a recent object must come from a wrong clock.
+    /// Returns the prefix of `objects` that can contain the anchor.
+    ///
+    /// The prefix ends before the first object that is recent by both clocks. An old timestamp after that object must come from a wrong
+    /// clock.
     fn anchor_candidates<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
         let is_old_by_either_clock = |it: &&Listed<N>| {
             let earlier = it.name.writer_time().min(it.stored);
@@ -100,6 +101,7 @@ impl Archive {
         let Some(anchor @ 1..) = keep.anchor(&objects, own_timeline, self.now(keep)?) else {
             return Ok(());
         };
+        // Reading the whole anchor verifies it.
         self.read_through(&objects[anchor])?;
         // Bases are deleted first, starting with the oldest. An interrupted deletion then leaves no base whose slices are missing,
         // which would look like data loss.
@@ -113,7 +115,9 @@ impl Archive {
         Ok(())
     }
 
-    /// Deletes old copies of the directory's records, and erases the groups that the oldest kept records show as purged.
+    /// Deletes old copies of the directory's records, and erases the backups of permanently deleted (*purged*) groups.
+    ///
+    /// A group is erased only once the oldest kept records show it as purged. A missing record never causes a deletion.
     pub fn thin_records(&self, keep: Keep) -> Result<(), Error> {
         let objects = self.list_records(None)?;
         let now = self.now(keep)?;
@@ -126,10 +130,9 @@ impl Archive {
             return Ok(());
         };
         // The anchor is the newest expired copy that is readable.
-        let ((anchor, anchor_records), stored_groups) = (
-            self.last_records(&objects[..=last_expired])?,
-            self.groups()?,
-        );
+        let (anchor, anchor_records) = self.last_records(&objects[..=last_expired])?;
+        // The sorted ids of the groups that have objects in the bucket.
+        let stored_groups = self.groups()?;
         // `newest_records` is the last readable copy in the current timeline of the records.
         let current_timeline = objects[objects.len() - 1].name.timeline();
         let timeline_start = objects.partition_point(|it| it.name.timeline() < current_timeline);
@@ -146,9 +149,10 @@ impl Archive {
         let mut to_erase =
             &purged_ids(&anchor_records.groups) & &purged_ids(&newest_records.groups);
         let mut versions_to_keep = BTreeSet::new();
-        // A rollback of the directory's disks loses ("drops") the records of newer groups, so only an old `copy` describes such a group.
-        // The group is erased if that copy shows it as purged, and is no newer than the anchor. Otherwise that version of the records is
-        // kept while the group has objects.
+        // A rollback of the directory's disks loses ("drops") the records of recently created groups. `copy` is the last copy that
+        // still has the record of such a group, and `copy.position` is its version.
+        // - The group is erased if `copy` shows it as purged, and `copy` is no newer than the anchor.
+        // - Otherwise that version of the records is kept, as long as the group has objects.
         for Dropped { group, copy } in self.dropped_groups(&objects, &newest_records)? {
             if is_purged(&&group) && copy <= objects[anchor].name {
                 to_erase.insert(group.group_id);
@@ -159,9 +163,11 @@ impl Archive {
         for group in stored_groups.into_iter().filter(|it| to_erase.contains(it)) {
             self.erase(group)?;
         }
-        // Each version of the records is uploaded `RECORDS_COPIES` times. All copies of the anchor are kept.
+        // Each version of the records is uploaded `RECORDS_COPIES` times. The anchor may be the last copy of its version, so the
+        // `RECORDS_COPIES - 1` objects before it are kept too.
+        let first_kept = (anchor + 1).saturating_sub(RECORDS_COPIES);
         self.bucket.delete(
-            objects[..(anchor + 1).saturating_sub(RECORDS_COPIES)]
+            objects[..first_kept]
                 .iter()
                 .filter(|object| !versions_to_keep.contains(&object.name.position))
                 .map(|object| self.path(object.name)),

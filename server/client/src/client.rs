@@ -224,13 +224,12 @@ impl Client {
         for client in others.iter().map(|other| other.via(id)) {
             match client.status(&[]).await {
                 Ok(status) if status.node_id == id => return Ok(client.for_work()),
-                // The failure does not come from a missing directory, so no further endpoint is tried.
+                // Only an endpoint without a directory is a reason to try the next one. Any other failure ends the search.
                 Err(failure) if !failure.is_without_directory() => {
                     options.warn(Warning::Skipped(failure));
                     break;
                 }
                 // This endpoint is not enrolled, so it cannot forward the call: it has responded with its own status, or has refused.
-                // The next endpoint is tried.
                 Ok(_) | Err(_) => {}
             }
         }

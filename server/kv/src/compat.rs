@@ -32,8 +32,9 @@ impl KvMachine {
         self.subscribe_to_revisions(group)
     }
 
-    /// Works like [`Self::changes`], for a watcher that has received all changes before `from`. That watcher also gets changes that
-    /// were compacted meanwhile, as long as they are in memory. The name means "the rest of the changes".
+    /// Returns about `max_bytes` of the rest of a group's changes, for a watcher that has received all changes before revision `from`.
+    ///
+    /// Unlike [`Self::changes`], this method also returns changes that were compacted meanwhile, as long as they are in memory.
     pub fn rest(
         &self,
         id: GroupId,
@@ -43,7 +44,7 @@ impl KvMachine {
         self.changes_for_existing_watcher(id, from, max_bytes)
     }
 
-    /// Works like [`Self::changes_now`], for the same kind of watcher as [`Self::rest`].
+    /// Works like [`Self::rest`], but never waits. `None` means that the caller must use [`Self::rest`] instead.
     pub fn rest_now(&self, id: GroupId, from: i64) -> Option<Result<Changes, CompactedAt>> {
         self.changes_for_existing_watcher_now(id, from)
     }
@@ -63,7 +64,7 @@ impl KvMachine {
     /// the entry `needed`.
     ///
     /// Returns `None` if the group was compacted, or replaced by a snapshot, during the read; the transaction must then go through
-    /// the log. `should_continue` can cancel the read by returning false, as in [`Self::range_while`].
+    /// the log. `should_continue` gets the bytes by which the response grows, and cancels the read by returning false.
     pub fn consult(
         &self,
         id: GroupId,
@@ -75,8 +76,10 @@ impl KvMachine {
         self.read_only_txn(id, needed, credentials, txn, should_continue)
     }
 
-    /// Works like [`Self::reach`], for a read-only transaction that [`Self::consult`] executes. Returns the key ranges whose cost
-    /// must be counted, or `None` if the transaction is cheap. The cost is only the number of keys visited.
+    /// Returns the *reach* of a read-only transaction that [`Self::consult`] executes: the key ranges whose cost must be counted.
+    /// Returns `None` if the transaction is cheap.
+    ///
+    /// The cost is only the number of keys visited. [`Self::reach`] is the counterpart for requests that go through the log.
     pub fn reach_of_consulted(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         self.reach_of_read_only_txn(id, txn)
     }
@@ -116,8 +119,8 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries. A put with `ignore_value` is an example. The amount then depends
-    /// on the requests that are applied before this one.
+    /// Whether the request that this value describes can store more bytes than it carries. A put with `ignore_value` is an example.
+    /// The amount then depends on the requests that are applied before this one.
     pub fn multiplies(&self) -> bool {
         self.amplifies_writes()
     }

@@ -25,7 +25,7 @@ pub struct Plan {
     pub group: u32,
     /// The node id and the replica status of each survivor, in ascending order of ids.
     pub survivors: Vec<(u32, GroupStatus)>,
-    /// The index in `survivors` of the chosen survivor, which will lead. It has the most complete log of all survivors with data.
+    /// The index in `survivors` of the chosen survivor.
     pub best: usize,
     /// The members that will be removed.
     pub lost: Vec<u32>,
@@ -118,7 +118,7 @@ fn has_data(replica: &GroupStatus) -> bool {
 /// Returns the id of a rival of the chosen survivor, which is at index `best`. A rival is a survivor that knows a different
 /// membership, and could win an election under that membership without the chosen survivor's vote.
 ///
-/// Such a rival makes the recovery unsafe. In release 0.4.0 and earlier, the chosen survivor becomes leader without an election, so
+/// Such a rival makes the recovery unsafe. A chosen survivor that runs release 0.4.0 or earlier becomes leader without an election, so
 /// both nodes would commit entries at the same indexes.
 fn electable_rival(survivors: &[(u32, &GroupStatus)], best: usize) -> Option<u32> {
     let (chosen, chosen_replica) = survivors[best];
@@ -191,8 +191,8 @@ impl Plan {
                 longer.last_index, longer.last_term
             ));
         }
-        // Any survivor that is still ahead has no data. Such a witness would refuse to vote for the chosen survivor, and cannot
-        // supply the missing entries.
+        // After the previous check, only a survivor without data can be ahead of the chosen one. Such a witness would refuse to vote
+        // for the chosen survivor, and cannot supply the missing entries.
         if let Some((witness, ahead)) = survivor_replicas
             .iter()
             .find(|(_, replica)| last_entry(replica) > last_entry(chosen))

@@ -112,7 +112,7 @@ fn read_position<F: Read + Seek>(file: &mut Database<F>) -> io::Result<Position>
     })
 }
 
-/// Reads the leases as rows of `settings`. Each lease starts again with its full TTL.
+/// Reads the leases, and returns them as settings rows. Each lease starts again with its full TTL.
 fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let mut settings = BTreeMap::new();
     let mut leases = bucket(file, BUCKET_LEASE)?;
@@ -123,7 +123,7 @@ fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Ve
         let lease = Setting::Lease {
             id,
             ttl: ttl.max(1),
-            // This is the log index at which an imported group starts.
+            // The lease counts as renewed at `BEGINNING`, the log index at which an imported group starts.
             renewal_index: BEGINNING.0,
         };
         settings.insert(Setting::lease_key(id), lease.encode());
@@ -134,7 +134,7 @@ fn read_leases<F: Read + Seek>(file: &mut Database<F>) -> io::Result<BTreeMap<Ve
 /// Reads the changes of keys in revision order.
 struct Changes<'a, F> {
     rows: Rows<'a, F>,
-    /// The revision of each key's latest change so far. The store's row for a change records the revision of the key's previous change.
+    /// The revision of each key's latest change so far. It is needed because each encoded change points to the key's previous change.
     newest: HashMap<Bytes, Revision>,
     /// The revision of the last row that was read, for checking the order.
     previous_revision: Revision,

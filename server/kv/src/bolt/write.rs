@@ -2,8 +2,9 @@
 //!
 //! The backup code uses it to write etcd snapshots. A file holds *buckets*, which are named trees of rows.
 //!
-//! The file begins with two *meta pages*, which point to the root page. The root is written last, so writing takes two passes over the
-//! buckets: [`measure`] counts the pages, and [`write`] writes them. Each pass holds one page for each level of a tree in memory.
+//! The file begins with two *meta pages*, which point to the root page. The root is written last, so its id must be known in advance.
+//! Writing therefore takes two passes over the buckets: [`measure`] counts the pages, and [`write`] writes them. Each pass holds one page
+//! for each level of a tree in memory.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -6,6 +6,9 @@
 //! 3. A merge of the store's files frees the disk space.
 //!
 //! The state machine's scheduler runs these steps in the background. A client's request to defragment runs them at once.
+//!
+//! The index of an idle group may be unloaded. `read_with_index` loads the index and then runs a closure on the group.
+//! `read_without_index` leaves an idle group unloaded. This file calls both with an empty closure, only for their waiting and their errors.
 
 use multiraft_engine::types::GroupId;
 
@@ -24,7 +27,7 @@ impl KvMachine {
     ///
     /// Files that a snapshot or a backup is reading are deleted when it ends.
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
-        // A compaction may be among the entries that are queued while the group loads. This empty read waits until they are applied.
+        // Log entries are queued while the group loads, and a compaction may be among them. This read waits until they are applied.
         self.inner.read_without_index(id, |_| ())?;
         if let Some(slot) = self.inner.find_slot(id) {
             self.inner.collect_garbage(id, &slot, Effort::Complete)?;
@@ -42,8 +45,7 @@ impl Inner {
         slot: &Slot,
         effort: Effort,
     ) -> Result<(), KvError> {
-        // An error of the sweep is returned only at the end. On a full disk, the sweep's checkpoint may need the space that the store's
-        // own collection frees below.
+        // The merge below runs even if the sweep fails. On a full disk, the sweep's checkpoint may need the space that the merge frees.
         let sweep_result = self.sweep(id, slot);
         // A group's instance id changes when a snapshot replaces its state. It is `None` while the group has no state in memory.
         let instance_id_of = |slot: &Slot| {
@@ -53,14 +55,15 @@ impl Inner {
                 .map(|group| group.instance_id)
         };
         let old_instance_id = instance_id_of(slot);
-        let collected = self.store.collect_garbage(id, effort);
+        let merge_result = self.store.collect_garbage(id, effort);
         // The files of a group whose index is not in memory need not stay open.
         if !self.is_loaded(id) {
             self.store.close(id);
         }
-        if let Err(error) = collected {
+        if let Err(error) = merge_result {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
-            // A group without state in memory cannot be halted (stopped as damaged), so the caller gets the error.
+            // `halt_if_damaged` stops a group whose files are damaged, and returns any other error. It can stop only a group that has
+            // state in memory. For any other group, the caller gets the error.
             if old_instance_id.is_none() {
                 return Err(error.into());
             }
@@ -74,7 +77,7 @@ impl Inner {
 
     /// Sweeps the index in short steps. Entries are applied and reads are served between the steps.
     fn sweep(&self, id: GroupId, slot: &Slot) -> Result<(), KvError> {
-        // The target is fixed now, so that later compactions cannot prolong this call.
+        // The target is the compacted revision at the start, so that later compactions cannot prolong this call.
         let target_revision = slot
             .memory
             .read()
@@ -94,7 +97,7 @@ impl Inner {
             if !needs_sweep || self.store.space.is_stopping() {
                 return Ok(());
             }
-            // This empty read loads the index.
+            // This read loads the index for the next step.
             self.read_with_index(id, |_| ())?;
             self.with_loaded_group(id, Group::sweep);
         }

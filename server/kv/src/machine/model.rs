@@ -205,6 +205,7 @@ fn check(mut bench: Bench, model: &mut Model, step: Step) -> Bench {
             apply(&mut bench, model, &Request::Compact(request));
         }
         Step::Expire(id) => {
+            // An expiry names the log index of the lease's last renewal.
             let renewed_by = model.renewed_by(id);
             apply(
                 &mut bench,

@@ -48,7 +48,7 @@ impl Principal {
             .get(header::AUTHORIZATION)
             .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "))
             .map(token_hash);
-        // A known token's identity is a placeholder certificate with the name of the token's client.
+        // An identity is always a `ClientCertificate`. A known token maps to a placeholder certificate with its client's name.
         let token_identity = hash.and_then(|hash| access.tokens.get(&hash));
         if token_identity.is_some() {
             request.headers_mut().remove(header::AUTHORIZATION);
@@ -84,7 +84,7 @@ impl Principal {
                 tokio::select! {
                     // New rules are compared with the old ones below.
                     _ = reloads.changed() => {}
-                    // The second check is needed because the client may present a token during the sleep.
+                    // `is_anonymous` is called again after the sleep, because the client may present a token meanwhile.
                     () = tokio::time::sleep(ANONYMOUS_TIMEOUT), if is_anonymous() => if is_anonymous() { return },
                 }
                 let new = Arc::clone(&reloads.borrow_and_update());

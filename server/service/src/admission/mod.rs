@@ -8,12 +8,13 @@
 //!   delays a holder that has exceeded its rate.
 //! - A **concurrency limit** ([`ConcurrencyLimit`]) lets a fixed number of operations run for each key.
 //!
-//! A *pool* is one instance of a primitive. A *tenant* is a group with its clients, and a *lane* is a class of work, such as scans.
+//! A *pool* is one instance of a primitive. `Admission::new` builds all pools of a node, and `ConnectionSlots::new` those of a port.
 //!
-//! `Admission::new` builds all pools of a node, and `ConnectionSlots::new` those of a port. A request meets the checks in this
-//! order:
+//! The table lists the checks in the order in which a request meets them. A check's *key* is the holder for which it counts. A few
+//! checks use a mechanism other than the three primitives. A *tenant* is a group with its clients, and a *lane* is a class of work,
+//! such as scans.
 //!
-//! | Stage | Check | Primitive | Key | Pool or state | Applied in |
+//! | Stage | Check | Mechanism | Key | Pool or state | Applied in |
 //! |---|---|---|---|---|---|
 //! | Connection | Pending handshakes | evicting queue | address | `ConnectionSlots::handshakes` | `net::listener` |
 //! | | New connections | rate | address | `address::ConnectionRate` | `net::listener` |
@@ -86,12 +87,13 @@ use crate::telemetry::process;
 
 /// Upper bound for the concurrent handshakes of one port.
 const MAX_HANDSHAKES: usize = 4096;
-/// The default limit allows one stream for this much of the node's memory. Idle streams of about 8 KiB then use a sixteenth of it.
+/// The node's memory for each stream that the default stream limit allows. An idle stream takes about 8 KiB, so idle streams use at
+/// most a sixteenth of the memory.
 const MEMORY_PER_STREAM: u64 = 128 << 10;
 /// Audit-logged calls that a group's clients may make in one `AUDIT_RATE_PERIOD` (see `api::guard`). A flood of such calls would push
-/// other entries out of the audit log.
+/// other entries out of the audit log. Each call holds its permit for that whole period, so a concurrency limit bounds the rate.
 const MAX_AUDITED_CALLS: usize = 30;
-/// Threads that may look up the etcd user who sent a write, for one group.
+/// Concurrent identity lookups of one group. Each takes a thread to find the etcd user who sent a write.
 const MAX_IDENTITY_LOOKUPS: usize = 2;
 /// Expensive writes of one group that may be admitted and not yet applied.
 pub(crate) const MAX_EXPENSIVE_WRITES: usize = 8;
@@ -115,7 +117,7 @@ pub(crate) struct Admission {
     pub audited_calls: ConcurrencyLimit,
     /// The memory for responses that clients have not read.
     pub responses: ResponseBudget,
-    /// The rate limits of groups ("tenants") and addresses, and each group's memory for requests.
+    /// The rate limits of groups and addresses, and each group's memory for requests.
     pub tenants: Arc<Tenants>,
     /// The groups that must refuse new data for lack of memory.
     pub growth: Growth,
@@ -136,18 +138,18 @@ pub(crate) struct NestedLimit {
 impl Admission {
     pub fn new(limits: &ClientLimits, settings: Arc<NodeSettings>) -> Arc<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
-        let streams = settings.max_streams.unwrap_or_else(|| {
+        let max_streams = settings.max_streams.unwrap_or_else(|| {
             let memory = settings.memory.or_else(process::memory_limit);
-            let by_memory = memory.unwrap_or(0) / MEMORY_PER_STREAM;
+            let streams_by_memory = memory.unwrap_or(0) / MEMORY_PER_STREAM;
             limits
                 .calls
-                .max(usize::try_from(by_memory).unwrap_or(usize::MAX))
+                .max(usize::try_from(streams_by_memory).unwrap_or(usize::MAX))
         });
         // The division of the node's memory among its budgets.
         let shares = MemoryShares::of(&settings, process::memory_limit());
         let responses = ResponseBudget::new(limits.answer_bytes);
-        // The shares apply only if `limits` came from the same settings. A `groups::Gate` that is built without a node may have
-        // other limits.
+        // The shares are valid only for the client limits that were computed with them. A running node passes those limits, but a
+        // `groups::Gate` that is built without a node may pass others.
         if shares.clients == *limits {
             // Large responses have a separate budget. Each large response also reserves `large_deposit` bytes in the main budget.
             responses.resize_large(shares.large_response, shares.large_deposit);
@@ -157,7 +159,7 @@ impl Admission {
             // `--request-memory` sizes two pools: bytes on the wire by address, and decoded requests by group.
             connections: ConnectionBudgets::new(
                 limits.calls,
-                streams,
+                max_streams,
                 limits.request_bytes,
                 settings.message_bytes(),
             ),

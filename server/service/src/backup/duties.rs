@@ -1,9 +1,12 @@
-//! Chooses the groups that a stopping node still uploads ("ships") to the backup bucket.
+//! Chooses the groups that a stopping node still uploads to the backup bucket.
 //!
 //! The node stays responsible for the groups that it led when its stop began, even after it has transferred their leadership.
 //! If it becomes the leader of another group during its stop, it uploads that group only if the group's data changes.
-//! Otherwise: 1. all nodes stop together; 2. they transfer all groups to each other; 3. each new leader lists each group in the
-//! bucket; 4. the time for the final uploads runs out before they begin.
+//!
+//! That restriction prevents this failure:
+//! 1. All nodes stop together, and transfer the leadership of all groups to each other.
+//! 2. Each new leader lists the objects of each such group in the bucket.
+//! 3. The time for the final uploads runs out before they begin.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,9 @@
 //! Group ids are assigned by the directory, the Raft group that holds a record of each node and group. A directory that was rolled
 //! back to an earlier state no longer knows the latest ids, but the bucket still has their backups. The directory's leader therefore
 //! calls `first_unused` on `Shipper`, the node's backup uploader, before it assigns an id.
+//!
+//! The bucket shows the used ids through its copies of the directory's records, and through the groups' folders. If the bucket cannot
+//! be listed, or its records are unexpectedly missing, a large random number of ids is skipped instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +27,8 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks the first group id that the bucket does not use.
 pub(super) struct Ids {
-    /// Whether the node already belonged to a directory ("was enrolled") at its start. The bucket should then have copies of the
-    /// records, so an empty `file://` bucket may be a volume that is not mounted yet.
+    /// Whether the bucket should have copies of the records. That is so if the node belonged to a directory ("was enrolled") at its
+    /// start. An empty bucket is then suspect: a `file://` bucket may be on a volume that is not mounted yet.
     expects_records: bool,
     state: Mutex<IdState>,
 }
@@ -34,8 +37,8 @@ pub(super) struct Ids {
 struct IdState {
     /// The first unused id. `None` if the node has neither listed the bucket nor skipped any ids since its start.
     unused: Option<u32>,
-    /// Whether a listing has unexpectedly found no records, and no ids have been skipped since.
-    was_unexpectedly_empty: bool,
+    /// Whether the next `first_unused` must skip ids, because the first listing has found no records despite `expects_records`.
+    must_skip_ids: bool,
 }
 
 impl Ids {
@@ -57,14 +60,14 @@ impl Ids {
     ) -> Result<(), Error> {
         let unused = archive.unused_id(copies, newest)?;
         let mut state = self.state.lock();
-        state.was_unexpectedly_empty |=
-            state.unused.is_none() && newest.is_none() && self.expects_records;
+        state.must_skip_ids |= state.unused.is_none() && newest.is_none() && self.expects_records;
         state.unused = state.unused.max(Some(unused));
         Ok(())
     }
 }
 
 impl UsedIds for Shipper {
+    /// Returns an id above all that may be in use. `next` is the next id according to the directory's own records.
     fn first_unused(self: Arc<Self>, next: u32) -> BoxFuture<'static, u32> {
         Box::pin(async move {
             if self.ids.state.lock().unused.is_none() {
@@ -73,8 +76,8 @@ impl UsedIds for Shipper {
             }
             let mut state = self.ids.state.lock();
             let mut unused = next.max(state.unused.unwrap_or(0));
-            if std::mem::take(&mut state.was_unexpectedly_empty) || state.unused.is_none() {
-                // The bucket has not reliably shown which ids are in use, so a large random number of ids is skipped.
+            if std::mem::take(&mut state.must_skip_ids) || state.unused.is_none() {
+                // The bucket has not reliably shown which ids are in use.
                 unused = skip_random_count(unused);
             }
             *state.unused.insert(unused)

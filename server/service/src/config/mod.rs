@@ -3,9 +3,10 @@
 //!
 //! [`Given::load`] merges these sources. The `Config` that it returns has passed [`Config::validate`].
 //!
-//! The node reads all its settings from one private `NodeSettings`. To add a setting, add a field there, a flag in
-//! `config/cluster_args.rs`, and a `#[doc(hidden)]` field of `Tuning`, which holds the public settings that are newer than `Config`.
-//! Do not add a field to `Config` or `ClientLimits`: that would break the released API.
+//! A new field in `Config` or `ClientLimits` would break the released API, so `Tuning` holds the newer public settings. `Config` and
+//! `Tuning` are merged into the private `NodeSettings`, from which the node reads all its settings.
+//!
+//! A new setting needs a field in `NodeSettings`, a `#[doc(hidden)]` field in `Tuning`, and a flag in `config/cluster_args.rs`.
 
 pub mod args;
 mod backup_args;

@@ -6,12 +6,11 @@
 //! with each member's *incarnation*: the random id of its data directory. Replicas with the same membership are reported together,
 //! in one [`Roster`].
 //!
-//! Two replicas with the same group id *contradict* each other in three cases:
-//! 1. Their memberships differ, although each has applied the log up to the index of the other's membership.
-//! 2. One has applied the log that far, and records a different incarnation for the other's node than that node reports.
-//! 3. Both lead, one does not list the other as a member, and a majority backs the unlisted one.
-//!
-//! The conditions on the applied index keep a lagging replica from being reported as a conflict.
+//! Replica A has *caught up with* replica B if A has applied the log up to the index of B's membership. A lagging replica must not be
+//! reported as a conflict, so a difference counts only in these cases, in which A and B *contradict* each other:
+//! 1. A and B have caught up with each other, but their memberships differ.
+//! 2. A has caught up with B, but A's membership has another incarnation for B's node than that node reports.
+//! 3. A and B both lead, and A's membership lacks B, although a majority of B's members report the same membership as B.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +28,7 @@ pub(super) enum Conflict {
         name: String,
         nodes: [u32; 2],
     },
-    /// Several `groups` have this name. `nodes` have the replicas of the group with the highest id, which the remedy renames.
+    /// Several `groups` have this name. The suggested remedy is to rename the group with the highest id, whose replicas are on `nodes`.
     Name {
         name: String,
         groups: Vec<u32>,
@@ -92,15 +91,14 @@ struct Replica<'a> {
 
 impl Replica<'_> {
     /// Whether this replica has applied the log up to the index of the other replica's membership.
-    fn has_applied_membership_of(&self, other: &Self) -> bool {
+    fn has_caught_up_with(&self, other: &Self) -> bool {
         self.identity.applied_index >= other.identity.membership_index
     }
 
-    /// Whether this replica's membership records a different incarnation for `other`'s node than that node reports (case 2).
-    /// The result is false until this replica has applied the log up to `other`'s membership.
+    /// Whether this replica has caught up with `other`, but has another incarnation for `other`'s node than that node reports (case 2).
     fn disputes_incarnation_of(&self, other: &Self) -> bool {
         let recorded = self.roster.members.get(&other.node).copied().unwrap_or(0);
-        self.has_applied_membership_of(other) && recorded != 0 && recorded != other.incarnation
+        self.has_caught_up_with(other) && recorded != 0 && recorded != other.incarnation
     }
 
     /// Whether a majority of the members report the same membership as this replica. A deposed leader has no such majority.
@@ -121,13 +119,12 @@ impl Replica<'_> {
 
     /// Whether the two replicas cannot belong to the same group. `all` has every reported replica with their group id.
     fn contradicts(&self, other: &Self, all: &[Self]) -> bool {
-        let both_have_applied =
-            self.has_applied_membership_of(other) && other.has_applied_membership_of(self);
+        let both_have_caught_up = self.has_caught_up_with(other) && other.has_caught_up_with(self);
         let rejects = |one: &Self, other| {
             one.disputes_incarnation_of(other) || one.has_competing_leader(other, all)
         };
-        // Two replicas of one log have the same members once each has applied the other's membership (case 1).
-        (both_have_applied && self.roster.members != other.roster.members)
+        // Two replicas of one log have the same members once they have caught up with each other (case 1).
+        (both_have_caught_up && self.roster.members != other.roster.members)
             || rejects(self, other)
             || rejects(other, self)
     }

@@ -1,7 +1,9 @@
 //! Adds another node to a group, for etcd's `MemberAdd`. The command `group add` performs the same steps on the client side.
 //!
-//! A running node is told to join: it catches up as a learner, and then gets the requested role. A node that has not started yet
-//! is *invited*: the group lists it as a learner until it starts.
+//! There are two cases:
+//! - A running node is told to join. It catches up as a learner, and then gets the requested role.
+//! - A node that has not started yet is *invited*. The group lists a learner with that node's address and a random node id. The id
+//!   encodes whether the learner becomes a voter once the node runs.
 
 use std::time::Duration;
 
@@ -26,10 +28,10 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 60;
 
 impl Operations {
-    /// Makes the node at this address join a group. Returns when the node is a member. If the group has much data, the node gets
-    /// its role only later.
+    /// Makes the node at this address join a group. Returns when the group's membership lists the node. If the group has much data, the
+    /// node is then still a learner, and gets its role later.
     ///
-    /// `address` is that of the node's API. It may also be the Raft address, if the node is a member of another local group.
+    /// `address` is that of the node's API. It may also be the Raft address, if the node shares another group with this node.
     /// If this node cannot connect to a running node there, the address is invited instead ([`Invitation`]).
     pub async fn add(
         &self,
@@ -50,10 +52,10 @@ impl Operations {
             group,
             convert::member_configs(&membership),
         ));
-        // There is no request to repeat, so `request_until` only polls the group's status.
+        // `request_until` repeats a request until the group's status meets a condition. With `no_request`, it only polls the status.
         let no_request = || {};
         let is_listed = |status: &GroupStatus| status.membership.members.contains_key(&node);
-        let membership_and_role_wait = async {
+        let listing_and_role_timeout = async {
             let listed = self.request_until(group, no_request, is_listed).await;
             tokio::time::sleep(ROLE_TIMEOUT).await;
             listed
@@ -64,7 +66,7 @@ impl Operations {
                 let joined = joined.map_err(|error| Status::internal(error.to_string()))?;
                 joined.map_err(join_error_status)?;
             }
-            listed = membership_and_role_wait => drop(listed?),
+            listed = listing_and_role_timeout => drop(listed?),
         }
         // The join can complete before this node has applied the membership change.
         self.request_until(group, no_request, is_listed).await?;
@@ -73,8 +75,8 @@ impl Operations {
 
     /// Connects to the running node at an address, and asks for its id. Returns `None` if that fails.
     ///
-    /// The connection has no credentials. It is therefore not attempted if this node uses TLS or access rules, or runs as an etcd
-    /// member.
+    /// The connection has no credentials. It is therefore not attempted if this node uses TLS or access rules, or replaces a member of
+    /// an etcd cluster (`mode().member()`).
     async fn connect_to_node(&self, address: &PeerAddress, role: Role) -> Option<NewMember> {
         let (about, gate) = (&self.node.about, &self.node.gate);
         if about.has_tls || gate.backend().access().is_some() || gate.mode().member().is_some() {
@@ -82,19 +84,19 @@ impl Operations {
         }
         let known_node = self.node.events.node_at(address);
         let client_addresses = self.node.transport.client_addresses();
-        let api = known_node
+        let api_address = known_node
             .and_then(|node| client_addresses.get(&node))
             .unwrap_or(address)
             .to_string();
         let options = Options::default();
         let connecting = tokio::time::timeout(
             IDENTIFY_TIMEOUT,
-            NewMember::meet(&api, &options, None, role),
+            NewMember::meet(&api_address, &options, None, role),
         );
         connecting.await.ok()?.ok()
     }
 
-    /// Adds a learner for a node that has not started yet. Its random node id encodes the role that it is to get ([`Invitation`]).
+    /// Invites a node that has not started yet, and returns its new node id.
     async fn invite(
         &self,
         group: GroupId,

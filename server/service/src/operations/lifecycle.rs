@@ -8,6 +8,9 @@
 //!
 //! `Admin.BootstrapGroups`, which starts many groups in one call, returns after step 2. The steward, the task that reconciles the
 //! node's replicas with the directory, registers those groups later.
+//!
+//! The directory normally chooses a group's members, and would undo a manual change. A join or a leave therefore first *pins* the
+//! group, which leaves that choice to the operator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +37,7 @@ pub(crate) type Refusals = Vec<(GroupId, Status)>;
 pub(crate) enum BootstrapMode {
     /// The bootstrap corrects the addresses of an existing group, with this timeout, and registers a new group in the directory.
     Confirmed(Duration),
-    /// The bootstrap returns at once.
+    /// The bootstrap returns after step 2.
     /// The steward registers the groups later, so an id that other nodes took first is not reported.
     Bulk,
 }
@@ -65,13 +68,17 @@ impl Lifecycle {
 
     /// Starts groups with their initial members. Returns the groups that have failed.
     pub async fn bootstrap(&self, mut groups: Groups, mode: BootstrapMode) -> Refusals {
-        let check_id =
-            |(group, _): &(GroupId, _)| Some((*group, self.agent()?.check_new(*group).err()?));
-        let id_refusals: Refusals = groups.iter().filter_map(check_id).collect();
+        // Step 1 leaves out each group whose id is refused.
+        let id_refusal = |(group, _): &(GroupId, _)| {
+            let status = self.agent()?.check_new(*group).err()?;
+            Some((*group, status))
+        };
+        let id_refusals: Refusals = groups.iter().filter_map(id_refusal).collect();
         groups.retain(|(group, _)| id_refusals.iter().all(|(other, _)| other != group));
         // Only a group that had no local replica before this call is registered in the directory below.
         let is_new = |(group, _): &(GroupId, _)| !self.events.has_replica(*group);
         let are_new: Vec<bool> = groups.iter().map(is_new).collect();
+        // Step 2 starts the replicas.
         let host_errors = self.host.bootstrap_all(groups.clone()).await;
         let mut start_refusals = Vec::new();
         if let (BootstrapMode::Confirmed(timeout), Some(operations)) = (mode, &self.operations) {
@@ -80,12 +87,13 @@ impl Lifecycle {
                 match host_errors.iter().find(|(other, _)| *other == group) {
                     // The group has started. Warn if it lists this node's API address instead of its Raft address.
                     None => operations.warn_of_api_address(group, &membership),
-                    // The group already exists here, so only its members' addresses may change.
+                    // Step 3: the group already exists here, so only its members' addresses may change.
                     Some((_, BootstrapError::Exists(_))) => {
                         result = operations.readdress(group, &membership, timeout).await;
                     }
                     Some((_, error)) => result = Err(convert::bootstrap_status(error)),
                 }
+                // Step 4 registers a new group.
                 if is_new && result.is_ok() {
                     let registered = operations.agent.register_new(group, &membership).await;
                     result = registered.inspect_err(|_| self.host.discard(group));
@@ -102,8 +110,6 @@ impl Lifecycle {
     }
 
     /// Joins a group, and waits until this node has its role.
-    ///
-    /// The group is pinned first, which stops the directory from choosing the group's members.
     pub async fn join(
         &self,
         group: GroupId,
@@ -155,14 +161,14 @@ impl Lifecycle {
         // contacted, because this node may be unable to reach it.
         let changes_membership = member_count.is_some() && !self.events.is_in_conflict(group);
         if let Some(agent) = self.agent().filter(|_| changes_membership) {
-            // Pinning stops the directory from choosing the group's members.
             agent.pin(group).await?;
             is_last = member_count == Some(1) && agent.is_last_member(group).await;
         }
         let leaving = tokio::time::timeout(timeout, self.host.leave(group));
         let left = leaving.await.map_err(|_| {
-            // The timeout has one of two causes. The engine may keep the replica until its data has been exported to a file, because
-            // it may hold the last copy of a write. Otherwise no quorum has responded.
+            // The timeout has one of two causes:
+            // - The replica may hold the last copy of a write, so the engine keeps it until its data has been exported to a file.
+            // - No quorum has responded.
             if self.host.supervision().pending_exports().contains(&group) {
                 let (cause, remedy) = (Withdrawal::Kept.cause(), Withdrawal::Kept.remedy());
                 return Status::unavailable(format!("{cause}. {remedy}"));

@@ -24,6 +24,7 @@ impl Operations {
         }
         let applied = status.applied;
         let request = || self.node.host.make_snapshot(group);
+        // `request_until` repeats the request until the group's status meets the condition. `snapshot` is the last snapshot's index.
         self.request_until(group, request, |s| s.snapshot >= applied)
             .await
     }

@@ -189,6 +189,7 @@ impl Operations {
                 }
                 // Pinning stops the directory from choosing the group's members. The directory would otherwise undo this change.
                 self.agent.pin(group).await?;
+                // The leader refuses the change if the membership has changed since it was read above.
                 let wanted = ConfChange {
                     expected: Some(membership.index),
                     ..change.clone()
@@ -198,6 +199,7 @@ impl Operations {
                     Err(error @ ChangeMembershipError::UnknownGroup(_)) => {
                         return Err(Status::not_found(error.to_string()));
                     }
+                    // This node is out of service after a fatal error (`Fenced`), or is shutting down.
                     Err(
                         error @ (ChangeMembershipError::Fenced(_) | ChangeMembershipError::Stopped),
                     ) => return Err(Status::unavailable(error.to_string())),
@@ -255,7 +257,7 @@ impl Operations {
         };
         // A replica that gives up the recovery becomes a follower again.
         let has_ended = |status: &GroupStatus| is_done(status) || status.role == RoleName::Follower;
-        // The recovery is already running, so the request is empty, and the call only polls the status.
+        // `request_until` repeats a request until the status meets a condition. The recovery is already running, so the request is empty.
         let status = self.request_until(group, || {}, has_ended).await?;
         if !is_done(&status) {
             return Err(Status::unavailable(format!(

@@ -1,7 +1,7 @@
 //! The flags that the `backup` and `restore` subcommands share. They select a backup bucket, and a time or a revision to read from it.
 //!
 //! A bucket can hold the backups of several clusters. Each cluster is identified by the random id of its directory (its metadata
-//! group). The *records* are the directory's entries for nodes and groups.
+//! group).
 
 use std::path::PathBuf;
 
@@ -45,7 +45,7 @@ impl BucketArgs {
         Ok(Location {
             access,
             directory: self.directory,
-            // The command fails if the backup of the cluster's metadata records is unreadable.
+            // The command fails if the backup of the directory's records (its entries for nodes and groups) is unreadable.
             needs_records: true,
             note: print_note,
         })

@@ -52,7 +52,8 @@ pub(super) async fn replace(
         target: Target::Live(old_group.clone()),
         is_forced: flags.force,
     };
-    // A restore knows a revision of the old group from its backup. An import knows none, and relies on what the cluster reports.
+    // `Takeover` also serves the restore of a backup, which knows a revision that the old group has reached. An import knows none, so it
+    // passes 0, and only the revisions that the cluster reports count.
     let known_revision = 0;
     let options = takeover
         .options(&directory, bump_revision, known_revision)

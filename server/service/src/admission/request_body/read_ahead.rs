@@ -60,8 +60,8 @@ impl Drop for BufferWriter {
 }
 
 impl ReadAhead {
-    /// Starts to read `request_body` into a buffer. `batches` belongs to the connection's task, which runs the reader after each
-    /// batch of received frames.
+    /// Starts to read `request_body` into a buffer. The *reader*, a future that fills the buffer, is registered in `batches`. The
+    /// connection's task then polls the reader after each batch of received frames.
     pub fn new(mut request_body: RequestBody, batches: &Batches) -> Self {
         let (buffer, call) = (
             Arc::<Mutex<Buffer>>::default(),
@@ -69,12 +69,12 @@ impl ReadAhead {
         );
         let writer = BufferWriter(Arc::clone(&buffer));
         let (reader, reader_abort_handle) = abortable(poll_fn(move |cx| {
-            let BufferWriter(writer) = &writer;
+            let BufferWriter(buffer) = &writer;
             loop {
                 // `request_body` adds the buffered bytes to its memory reservation.
-                request_body.read_ahead_bytes = writer.lock().bytes.len();
+                request_body.read_ahead_bytes = buffer.lock().bytes.len();
                 let frame = ready!(Pin::new(&mut request_body).poll_frame(cx));
-                if writer.lock().push(frame) {
+                if buffer.lock().push(frame) {
                     return Poll::Ready(());
                 }
             }

@@ -89,7 +89,7 @@ impl<B: Backend> ClusterService<B> {
             let ports = self.operations.node.gate.backend().ports();
             return Ok(GroupSelection::Port(ports.get(group).copied()));
         }
-        // In etcd mode the node has only one group, so every address selects that group.
+        // `Explicit` means that the client reaches its group at any node's address. That holds in etcd mode, which has only one group.
         if self.gate.mode().sole_group().is_some() {
             return Ok(GroupSelection::Explicit);
         }
@@ -128,6 +128,7 @@ impl<B: Backend> ClusterService<B> {
             } else if node == own_id {
                 self.own_address(origin, &peers)
             } else {
+                // `address_at` returns the address at which this client reaches its group on that peer, if there is one.
                 origin.selection.address_at(peers.get(&node.get())?)?
             };
             Some(format!("{scheme}://{address}"))
@@ -137,7 +138,7 @@ impl<B: Backend> ClusterService<B> {
             let is_unstarted = is_unstarted(membership, node);
             // In etcd mode, each node advertises its configured name and client URLs. In multi-group mode, a node is named after its
             // id, and its client URL depends on how the client has selected the group.
-            let (name, client_ur_ls) = match (self.gate.mode().member(), peers.get(&node.get())) {
+            let (name, client_urls) = match (self.gate.mode().member(), peers.get(&node.get())) {
                 // As in etcd, an unstarted member has no name and no client URL.
                 _ if is_unstarted => Default::default(),
                 (Some(etcd_settings), _) if node == own_id => (
@@ -157,15 +158,17 @@ impl<B: Backend> ClusterService<B> {
                 id: u64::from(node.get()),
                 name,
                 peer_ur_ls: self.peer_urls(node, &member.address, peers.get(&node.get())),
-                client_ur_ls,
+                client_ur_ls: client_urls,
                 is_learner: member.role == MemberRole::Learner && !will_vote,
             }
         };
         members.map(to_member_message).collect()
     }
 
-    /// Returns the peer URLs that `node` advertises, if they include `stored`, its address in the group's membership. Otherwise
-    /// returns `stored` with the scheme that this node uses for its peers.
+    /// Returns the peer URLs of `node`. `stored` is its address in the group's membership.
+    ///
+    /// The URLs that `node` advertises are returned if they include `stored`. Otherwise the result is `stored` alone, with the scheme
+    /// that this node uses for its peers.
     fn peer_urls(&self, node: NodeId, stored: &PeerAddress, peer: Option<&Entry>) -> Vec<String> {
         let etcd_settings = self.gate.mode().member();
         let advertised = match etcd_settings {

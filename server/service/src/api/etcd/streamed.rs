@@ -60,7 +60,7 @@ impl<T> Sink<T> {
         let channel = &self.0;
         // Both calls fail only after the client has disconnected. The errors are ignored, because `produce` then drops the producer.
         drop(channel.send(Ok((message, reservation))).await);
-        // The channel has one slot, which `reserve` awaits. The producer thus builds no message while the previous one is queued.
+        // The channel has one slot, and `reserve` waits until it is free. The producer thus builds no message while one is queued.
         drop(channel.reserve().await);
     }
 }

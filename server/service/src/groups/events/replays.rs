@@ -9,6 +9,8 @@
 //! The phases are variants of `Standing`. To *apply a read index*, the replica requests the leader's commit index (`ReadIndex`),
 //! and applies its log up to that index.
 //!
+//! `NodeState` holds the replays. `EventHub` owns that state behind a lock, and updates it from the Raft engine's events.
+//!
 //! A replaying replica serves nothing. Without that rule:
 //! 1. a group enables authentication;
 //! 2. a replica restarts from an older state;
@@ -86,16 +88,17 @@ impl EventHub {
     /// Returns the replicas that are not in normal service, for the health checks.
     pub(crate) fn unsettled(&self) -> Unsettled {
         let node_state = self.node_state.lock();
-        // A withdrawn replica keeps its data, but must not serve. An unadmitted replica is new, and no leader has confirmed it as a
-        // member yet. `has_admitted` and `knows_leader` are true if they hold for at least one replica.
         Unsettled {
             leaderless: node_state.leaderless.clone(),
             replays_with_leader: node_state
                 .replays_with_leader()
                 .map(|(group, _)| group)
                 .collect(),
+            // These replicas keep their data, but must not serve.
             withdrawn: node_state.withdrawn.clone(),
+            // These replicas are new, and no leader has confirmed ("admitted") them as members yet.
             unadmitted: node_state.unadmitted.clone(),
+            // The last two fields are true if they hold for at least one replica.
             has_admitted: node_state.groups.len() > node_state.unadmitted.len(),
             knows_leader: node_state
                 .groups

@@ -1,7 +1,10 @@
 //! Decides whether a replica may serve a request while it is catching up, has no quorum, or is on an unhealthy node.
 //!
-//! These are methods of the [`Gate`], through which every request reaches its group. Its method `barrier` waits until the
-//! replica is up to date enough to serve a read. A replica is *current* once it has caught up with its leader after its start.
+//! These are methods of the [`Gate`], through which every request reaches its group.
+//!
+//! A replica is *current* once it has caught up with its leader, after its start or after its state was replaced. Two checks recur:
+//! - `Gate::barrier` waits until the replica can serve a read. It returns the log index that the read must reflect.
+//! - `Backend::check_local` fails unless the replica has a readable state, however stale. It returns that index for a serializable read.
 
 use std::time::Duration;
 
@@ -30,8 +33,8 @@ pub(crate) struct ExportBarrier {
 impl<B: Backend> Gate<B> {
     /// Waits until the replica has caught up, so that its access rules are current.
     ///
-    /// One case returns at once: the replica has no readable state, and the request needs only `Need::Known`. Any authenticated user
-    /// may send such a request. An example is a status request.
+    /// `need` is the permission that the request requires. `Need::Known` admits any authenticated user, as for a status request.
+    /// Such a request passes at once if the replica has no readable state.
     pub(super) async fn await_current_rules(
         &self,
         group: GroupId,
@@ -49,12 +52,13 @@ impl<B: Backend> Gate<B> {
         &self,
         request: &Request<T>,
     ) -> Result<GroupId, Status> {
-        let (group, from) = self.sender(request)?;
+        let (group, credentials) = self.sender(request)?;
         if self.backend.has_leader(group) || self.backend.check_local(group).is_err() {
+            // The normal permission check applies.
             return self.admit(request, Need::Known).await;
         }
         // Without a leader, the locally applied access rules decide, however stale they are.
-        self.check_by_applied_rules(group, &from, Need::Known)
+        self.check_by_applied_rules(group, &credentials, Need::Known)
             .await?;
         Ok(group)
     }
@@ -97,23 +101,24 @@ impl<B: Backend> Gate<B> {
     /// Waits until a client's stream should move to another member, and returns the status that ends the stream.
     pub(crate) async fn wait_for_eviction(&self, group: GroupId) -> Status {
         // `alarm` fires each second while the group is out of service on this node.
-        let (outage_signal, mut outage) = (self.alarm(group), Outage::default());
+        let (outage_signal, mut outage_timer) = (self.alarm(group), Outage::default());
         let mut last_revision = None;
         loop {
             outage_signal.notified().await;
             let applied_revision = self.backend.machine().revision_now(group).or(last_revision);
             let has_progressed = applied_revision != last_revision;
             last_revision = applied_revision;
-            // A slow disk (`Stuck`) does not end the stream while the replica makes progress: each new revision restarts the outage
-            // timer. The exception is a node that load balancers should avoid, for which `check_useful` fails.
+            // `Stuck` means a slow disk, which does not end the stream while the replica makes progress: each new revision restarts
+            // the outage timer. `check_useful` fails if load balancers should avoid this node, and the timer then keeps running.
             if has_progressed
                 && self.backend.condition() == NodeCondition::Stuck
                 && self.backend.check_useful().is_ok()
             {
-                outage = Outage::default();
+                outage_timer = Outage::default();
             }
-            // `check_news` fails while the replica receives no new writes. `look` fails once that has lasted too long.
-            if let Err(error) = outage.look(self.backend.check_news(group)) {
+            let receives_writes = self.backend.check_news(group);
+            // `look` fails once the replica has been cut off from new writes for too long.
+            if let Err(error) = outage_timer.look(receives_writes) {
                 return error.into();
             }
         }
@@ -134,8 +139,8 @@ impl<B: Backend> Gate<B> {
 
     /// Whether the client's certificate names the user `root`. Such a client stays root whatever the group's access rules become.
     pub(crate) fn is_certified_root<T>(&self, request: &Request<T>) -> bool {
-        let from = self.credentials(request.metadata(), request.extensions());
-        matches!(from, Ok(Credentials::CommonName(name)) if name == "root")
+        let credentials = self.credentials(request.metadata(), request.extensions());
+        matches!(credentials, Ok(Credentials::CommonName(name)) if name == "root")
     }
 }
 

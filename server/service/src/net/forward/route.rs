@@ -1,17 +1,14 @@
 //! Decides whether a client's request is served on this node, or forwarded to another one.
 //!
-//! The dispatcher calls [`Forwarder::route`] for each request. What can be forwarded depends on whether this node is *enrolled* in
-//! a directory, which is the optional Raft group that stores the cluster's metadata:
+//! The dispatcher calls [`Forwarder::route`] for each request. The decision depends on the *directory*, an optional Raft group that
+//! stores a record of each node and group. A node that is registered there is *enrolled*, and its copy of the records is its *catalog*.
 //!
-//! | Request | Forwarded to | Forwarded without a directory too |
-//! |---|---|---|
-//! | A data or auth call of etcd's API | another member of its group, unless the local replica is fit to serve it | for etcd's clients |
-//! | Any other call of etcd's API | the same | no |
-//! | A health or metrics page of a group | the same | no |
-//! | An administrative call | the node that its gRPC metadata names | no |
+//! An enrolled node forwards two kinds of requests:
+//! - A request for a group goes to another member of that group, unless the local replica is *fit*: able to serve it without delay.
+//!   Such requests are the calls of etcd's API, and a group's HTTP pages for health and metrics.
+//! - An administrative call goes to the node that its gRPC metadata names.
 //!
-//! An enrolled node looks groups up in its *catalog*, which is its copy of the directory's records. Any other node knows only the
-//! groups of its own replicas.
+//! A node without a directory knows only the groups of its own replicas. It forwards only the data and auth calls of etcd's clients.
 //!
 //! A request that fails this node's access checks is not forwarded. The local service then refuses it, and writes the audit log.
 
@@ -140,13 +137,15 @@ impl Forwarder {
             Err(_) => return None,
         };
         let catalog = self.node.gate.backend().catalog();
+        // The record of a deleted group is ignored.
         let record = group_id
             .and_then(|id| catalog.group(id.0))
             .filter(|record| is_live(record));
         if let Some(id) = group_id {
             let fitness = self.fitness_for_request(id, record, method, metadata);
-            // A call stays here if the local replica is fit and is not being removed. It also stays if the replica has stopped because
-            // its log conflicts with those of the other members.
+            // The call stays here in two cases:
+            // - `serves_here`: the local replica is fit, and is not being removed.
+            // - `is_in_conflict`: the local replica has stopped, because its log conflicts with those of the other members.
             if serves_here(self.own_id(), fitness, record) || self.replicas().is_in_conflict(id) {
                 return None;
             }
@@ -191,8 +190,9 @@ impl Forwarder {
                 fitness => fitness,
             };
         }
-        // The request is about the member itself, such as its status, and needs none of the group's data. Any local replica can
-        // respond if the operator chooses the group's members. If the directory chooses them, the replica must have a usable state.
+        // Any other request is about the member itself, such as its status, and needs none of the group's data.
+        // - The operator chooses the members of a group that is pinned or has no record. Any local replica of such a group can respond.
+        // - The directory chooses the members of all other groups. Their replicas can respond only with a usable state.
         let operator_chooses_members = record.is_none_or(|record| record.is_pinned);
         let can_answer = if operator_chooses_members {
             self.replicas().has_replica(group)

@@ -2,7 +2,7 @@
 //!
 //! Forcing a cluster is a *quorum recovery*: the group continues with fewer members, without the consent of a quorum. A replica that
 //! the recovery has left out is an *outcast*, and must stop. An outcast learns this through Raft only if it contacts the new cluster,
-//! so the member also polls its peers.
+//! so each member also polls its peers for their terms and memberships.
 //!
 //! Without the polls, the outcasts could restart and elect a leader among themselves. Clients would then write to two histories.
 //!
@@ -61,14 +61,14 @@ impl Node {
     /// Polls one peer. `LeftOut` is returned at once, and `PollAgain` only after the pause between two polls.
     async fn poll_peer_and_pause(&self, peer: NodeId, address: PeerAddress) -> PollOutcome {
         let (parts, group) = (&self.parts, EtcdMember::GROUP);
-        // `request_term_and_members` asks the peer for its term and its members. A peer that is merely behind may lack this member too, so the peer
-        // must also have seen a later recovery. Each recovery advances the term by `TERM_LEAP`, so `term / TERM_LEAP` counts them.
+        // The peer's membership must lack this member. That alone proves nothing, because the peer may merely be behind. The peer must
+        // also have seen a later recovery. Each recovery advances the term by `TERM_LEAP`, so `term / TERM_LEAP` counts the recoveries.
         if let Some((peer_term, peer_membership)) =
             request_term_and_members(&parts.transport, peer, &address, group).await
             && !peer_membership.members.contains_key(&parts.about.node)
-            && let Some(own) = parts.host.status(&[group]).await.pop()
-            && !own.is_joining
-            && peer_term / TERM_LEAP > own.term.0 / TERM_LEAP
+            && let Some(own_status) = parts.host.status(&[group]).await.pop()
+            && !own_status.is_joining
+            && peer_term / TERM_LEAP > own_status.term.0 / TERM_LEAP
         {
             return PollOutcome::LeftOut(address);
         }

@@ -3,7 +3,7 @@
 //! The backup is an etcd snapshot file, or has the *legacy* format of multiraft's first release. An etcd snapshot file may end with
 //! the SHA-256 of its other bytes.
 //!
-//! `Operations::import_from` passes an `Upload` to the engine, which calls its `write_to`.
+//! `Operations::import_from` passes an `Upload` to the Raft engine. The engine calls `Upload::write_to`, which performs these steps.
 
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Seek, Write};
@@ -19,7 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use super::TransferPermits;
 
-/// The largest part that is accepted.
+/// The size limit for one part of an upload. Each request of the client carries one part.
 const MAX_PART_BYTES: usize = 1 << 20;
 /// The spooled file is synced in steps of this size, although it need not survive a crash. Without these syncs, the kernel would
 /// flush gigabytes of dirty pages at once. The Raft log's syncs would wait behind them, and all groups of the node would stall.
@@ -46,7 +46,7 @@ pub(super) struct Upload {
     pub bump: Bump,
     /// The channel for the response, which is sent once the upload is verified. The channel closes if the client disconnects.
     pub response_sender: Option<oneshot::Sender<ImportResponse>>,
-    /// The import's permits. They are held until the group has started, or the failed import is cleaned up.
+    /// The import's permits from the concurrency limits. They are held until the group has started, or the failed import is cleaned up.
     pub _permits: (TransferPermits, OwnedSemaphorePermit),
 }
 
@@ -230,6 +230,7 @@ impl SpoolFile {
             if backup::is_placeholder(&file)? {
                 return Err(io::Error::new(ErrorKind::InvalidData, backup::PLACEHOLDER));
             }
+            // The new group signs its users' auth tokens with this key.
             let token_key = rand::random();
             let imported = backup::import_bumped((file, bytes), token_key, bump, out)?;
             (imported, bytes, sha256)
