@@ -1,4 +1,7 @@
-//! The encrypted format of a backup object. No other file depends on this layout.
+//! Writes and reads the encrypted format of a backup object. No other file depends on this layout.
+//!
+//! An object is one file in the *bucket*, the backup's object storage. A group's backup starts with a *base*, which is a full copy of
+//! the group. Each following *slice* has the changes since the previous object.
 //!
 //! ```text
 //! object   = preamble | chunk … | last chunk          integers little endian
@@ -31,24 +34,24 @@ const TAG_BYTES: usize = 16;
 const NONCE: [u8; 7] = [0; 7];
 const MAX_HEADER_BYTES: u32 = 1 << 20;
 
-/// The metadata of a *base* (a full copy of a group) or a *slice* (the changes since the previous object). For compatibility,
-/// fields may only be added.
+/// The metadata of a base or a slice. For compatibility, fields may only be added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Header {
     /// A checksum of the group's state. It is `None` while a compaction is still removing old revisions.
     #[prost(fixed64, optional, tag = "1")]
     pub digest: Option<u64>,
-    /// A checksum of the group's leases, users and roles. The next leader uses it to detect a change of these settings.
+    /// A checksum of the group's leases, users and roles. A new leader uses it to detect whether they have changed since this object.
     #[prost(fixed64, tag = "2")]
     pub settings_sum: u64,
     /// The times at which the group reached the revisions in this object.
     #[prost(message, repeated, tag = "3")]
     pub marks: Vec<Mark>,
-    /// Set on a base if the preceding slices reached the base's revision when the base was written. Missing revisions before such a
-    /// base therefore mean that an object is lost.
+    /// Set on a base if all changes up to its revision were uploaded as slices first. A gap between the last slice and such a base
+    /// therefore means that a slice is lost.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
-    /// Set on a slice if its base was still uploading. The absence of that base is therefore not damage.
+    /// Set on a slice that was written while its base was still uploading. If that base is missing, its upload may never have
+    /// finished, so the absence does not count as damage.
     #[prost(bool, tag = "5")]
     pub lacks_base: bool,
     /// Whether some `marks` were dropped to save memory during an outage of the bucket. The group may then have changed between two
@@ -120,8 +123,8 @@ struct Encrypting<'a> {
 
 impl Write for Encrypting<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // `DeflateEncoder` writes again when it is dropped after a failed write. The chunk then still has its authentication tag,
-        // so it exceeds `CHUNK_BYTES`, and the subtraction fails.
+        // If the write to `out` below has failed, `chunk` still holds the ciphertext and its tag, and so exceeds `CHUNK_BYTES`.
+        // `DeflateEncoder` calls this method again when it is dropped. The checked subtraction makes that call fail.
         let free_bytes = CHUNK_BYTES
             .checked_sub(self.chunk.len())
             .ok_or(io::ErrorKind::BrokenPipe)?;
@@ -224,13 +227,12 @@ impl BufRead for Decrypting {
             self.consumed = 0;
             chunk.clear();
             let failed = |_| invalid("it was changed, cut or renamed");
-            if self
+            let read_bytes = self
                 .from
                 .by_ref()
                 .take(full as u64)
-                .read_to_end(&mut chunk)?
-                == full
-            {
+                .read_to_end(&mut chunk)?;
+            if read_bytes == full {
                 cipher
                     .decrypt_next_in_place(&[], &mut chunk)
                     .map_err(failed)?;

@@ -172,7 +172,7 @@ struct Inner {
     load_jobs: Jobs,
     /// The division of the memory limit among indexes, caches and unstored changes.
     budget: Budget,
-    /// The memory of the stored history that is cached for watchers.
+    /// Limits the memory for old changes that were read from the store and are cached for watchers.
     scan_budget: ScanBudget,
     /// The bytes of the cached values of all groups.
     cached: Arc<CachedBytes>,
@@ -202,10 +202,10 @@ impl KvMachine {
     /// Opens the store in `dir` (for a node: `<data_dir>/kv`), or creates it. A store of an earlier release is migrated
     /// first. No group's keys are loaded.
     pub fn open(dir: &Path, config: KvConfig) -> Result<Arc<Self>, KvError> {
-        let values = usize::try_from(config.cache_bytes).unwrap_or(usize::MAX);
+        let value_cache_bytes = usize::try_from(config.cache_bytes).unwrap_or(usize::MAX);
         let budget = Budget {
-            values,
-            blocks: values / 8,
+            values: value_cache_bytes,
+            blocks: value_cache_bytes / 8,
             deleted_keys: crate::check::MAX_DELETED_KEYS,
             ..Budget::of(DEFAULT_MEMORY_BYTES)
         };
@@ -392,6 +392,7 @@ impl Inner {
             return None;
         };
         let result = work(group);
+        // The slot keeps copies of a few facts about the group, which other threads read without the lock of `memory`.
         slot.refresh_copies(&memory);
         Some(result)
     }

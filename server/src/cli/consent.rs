@@ -75,7 +75,7 @@ pub(super) async fn placement_risks(
     Ok(voter_risk.or(zone_risk).into_iter().collect())
 }
 
-/// Returns a risk if removing `node` leaves any of its groups with so few zones that the group tolerates fewer zone failures.
+/// Returns a risk if any group on `node` would tolerate fewer zone failures once that node is removed.
 pub(super) async fn zone_loss_risks(
     directory: &Directory,
     node: u32,

@@ -1,4 +1,4 @@
-//! Keeps the released type `NewMember`, with which a program adds a running node to a group.
+//! Provides `NewMember`, with which a program adds a running node to a group. The type remains for compatibility with earlier releases.
 //!
 //! The type wraps [`groups::NewMember`] of the client library, with the argument and error types of the command line.
 

@@ -1,7 +1,13 @@
 //! `backup verify`: checks that a cluster's backup can be restored.
 //!
-//! The command first checks the backed-up records of the directory, which is the cluster's metadata group. It then reads each
-//! group's full copy (its *base*) and incremental uploads, as a restore would.
+//! The command has three steps:
+//!
+//! 1. `Verification::prepare` selects the groups.
+//! 2. `Verification::records` checks the backed-up records of the directory, which is the cluster's metadata group.
+//! 3. `Verification::groups` reads each group's full copy (its *base*) and incremental uploads, as a restore would.
+//!
+//! `Source` is the opened backup. Its field `tenants` holds the group records from the backup, and an `archive` that reads the
+//! *bucket* (the backup's object storage). `Source::work` calls a closure with `tenants` on a thread that may block.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,19 +45,22 @@ pub struct Verification<'a> {
 }
 
 impl<'a> Verification<'a> {
-    /// Selects the groups to verify. A requested group may have replaced earlier groups through a restore (its lineage). Such an
-    /// earlier group is included if a request for all groups would include it.
+    /// Selects the groups to verify.
+    ///
+    /// A restore can replace a group with a new one, and the series of such groups is a *lineage*. A request that lists a group always
+    /// gets the newest group of that lineage. The earlier groups must pass the same filter as in a request for all groups.
     pub async fn prepare(source: &'a Source, request: Request) -> Result<Self, Error> {
         let (began, mut wanted) = (Time::now(), Vec::new());
-        let stored = source.work(|tenants| tenants.archive.groups()).await?;
-        // The live groups that take part in the backup are wanted. `Extent::All` adds each other group with objects in the bucket.
+        let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
+        // The groups that serve clients are wanted. `Extent::All` adds any other group with objects in the bucket, such as a deleted one.
         let is_wanted = |group: &&GroupRecord| {
             is_served(group)
-                || (request.extent == Extent::All && stored.binary_search(&group.group_id).is_ok())
+                || (request.extent == Extent::All
+                    && ids_in_bucket.binary_search(&group.group_id).is_ok())
         };
         if request.groups.is_empty() {
             // Warn of groups that are in the bucket but have no record.
-            source.warn_of_unrecorded(&stored);
+            source.warn_of_unrecorded(&ids_in_bucket);
             wanted.extend(source.tenants.groups().filter(is_wanted).cloned());
         }
         for group in &request.groups {
@@ -69,9 +78,10 @@ impl<'a> Verification<'a> {
 
     /// Adds an error to the result (`verdict`) if the backup is stale: the time up to which it is complete is more than `max_age` ago.
     fn check_age(&self, verdict: &mut Verdict) {
-        let oldest = self.request.max_age.map(|age| self.began.minus(age));
-        // Without a `max_age`, `oldest` is `None`, which sorts before every time, so nothing is stale.
-        let stale = verdict.complete.filter(|time| Some(*time) < oldest);
+        let cutoff = self.request.max_age.map(|age| self.began.minus(age));
+        let stale = verdict
+            .complete
+            .filter(|time| cutoff.is_some_and(|cutoff| *time < cutoff));
         verdict
             .errors
             .extend(stale.map(|complete| Stale { complete }));
@@ -92,7 +102,7 @@ impl<'a> Verification<'a> {
         while let Some(read) = reads.next().await {
             // The outer `Result` is that of the blocking thread. The inner one is that of reading the copy, and goes into the verdict.
             match read? {
-                // Retention has deleted this copy since the listing. That is harmless, because no object depends on it.
+                // The cleanup of expired objects has deleted this copy since the listing. That is harmless: no object depends on it.
                 Err(Missing { .. }) => {}
                 read => verdict.record(read),
             }
@@ -113,10 +123,10 @@ impl<'a> Verification<'a> {
     /// Verifies the wanted groups, and yields their results in order.
     pub fn groups(&self) -> impl Stream<Item = Result<(&GroupRecord, Verdict), Error>> {
         let check = async |group: &GroupRecord| {
-            let (id, read) = (group.group_id, Arc::clone(&self.source.read));
+            let (id, bytes_read) = (group.group_id, Arc::clone(&self.source.read));
             let extent = self.request.extent;
             let checking = self.source.work(move |tenants| {
-                (tenants.archive).verify(id, extent, &tenants.heartbeats, &read)
+                (tenants.archive).verify(id, extent, &tenants.heartbeats, &bytes_read)
             });
             let mut verdict = checking.await?;
             if is_live(group) {

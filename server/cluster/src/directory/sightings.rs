@@ -1,12 +1,17 @@
-//! Updates the record of each group from the reports of the nodes. This runs in each tick of the leader of the directory, which is
-//! the Raft group that stores the cluster's metadata.
+//! Updates the record of each group from the reports of the nodes.
+//!
+//! The *directory* is the Raft group that stores the cluster's metadata, with one record per group. Its leader runs this code in each
+//! tick. In a record and in a report, `nodes` lists the group's voters, and `other_members` lists the remaining members.
 //!
 //! Nodes report two things about groups:
 //! - A group's leader reports the group's membership and progress, in a `Sighting`. The record follows that membership.
-//! - A node reports a missing replica, which the record lists for that node but the node does not have. That voter is replaced.
+//! - A node reports a *missing replica*: the record lists the node as a member, but the node has no replica. That voter is replaced.
 //!
-//! A *move* is a planned change of one voter, from the node `from` to the node `to`. The operator places the voters of a *pinned*
-//! group by hand, so such a group has no moves. An *outcast* is a former member that a forced quorum recovery has left out.
+//! The directory's planner changes voters by *moves*. A move adds the node `to`, first as a learner, and removes the node `from`. Id 0
+//! in either field means none. The operator places the voters of a *pinned* group by hand, so such a group has no moves.
+//!
+//! A *forced recovery* lets a group that has lost its quorum continue with its surviving members. The members that it leaves out are
+//! *outcasts*. If they return, they may continue a rival history of the same group.
 
 use std::collections::BTreeMap;
 
@@ -20,13 +25,14 @@ use super::fences::without_pending_fence;
 use super::histories::record_outcasts_and_epoch;
 use crate::{Change, FIRST_GROUP_ID, is_live, same_group};
 
-/// Whether the reported membership shows that a move has ended. The move's learner must be gone in any case. A move that is being
-/// undone needs nothing more, whether it was rolled back or has completed before the leader learnt of the rollback.
+/// Whether the reported membership shows that a move has ended. That requires both of these conditions:
+/// - `other_members` is empty, so the move's learner is gone.
+/// - `to` has joined the voters, and `from` has left them. A move that is being rolled back (`is_undone`) is exempt, because either
+///   set of voters is possible: the move may have completed before the group's leader learnt of the rollback.
 fn has_ended(replica_move: Move, sighting: &Sighting) -> bool {
     let only_removes = replica_move.to == 0;
     let has_target_joined = only_removes || sighting.nodes.contains(&replica_move.to);
     let has_source_left = !sighting.nodes.contains(&replica_move.from);
-    // `nodes` lists the voters, and `other_members` the rest, such as the learner of a move.
     sighting.other_members.is_empty()
         && (replica_move.is_undone || (has_target_joined && has_source_left))
 }
@@ -77,13 +83,13 @@ impl Directory {
             return record_for_adoption(sighting);
         };
         let old = &old.clone();
-        // After a forced recovery from a lost quorum, two sets of nodes may report different histories of one group. A report from the
-        // rival history is not applied. The recorded voters are instead asked to prove their quorum by committing an entry.
+        // A report that may come from a rival history is not applied. The voters in the record are instead asked to prove their quorum
+        // by committing an entry.
         if !self.is_credible(old, sighting) {
             return self.challenge_recorded_voters(old, sighting);
         }
         let mut new = old.clone();
-        // The nodes that this report proves to be in another history are recorded as outcasts.
+        // This report's history has won, so the nodes of any other history become outcasts. The epoch counts the forced recoveries.
         record_outcasts_and_epoch(&mut new, sighting, self.rivals.remove(&sighting.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
@@ -93,8 +99,8 @@ impl Directory {
             new.founders.clear();
         }
         new.r#move.take_if(|current| has_ended(*current, sighting));
-        // During a move, the members are recorded only when the voters change. The move's temporary learner is thus left out, because
-        // every node would have to fetch that change.
+        // Every node has to fetch each change of a record. During a move, the membership is therefore copied only when the voters
+        // change, and not when the move's temporary learner is added.
         if new.r#move.is_none() || new.nodes != sighting.nodes {
             new.nodes.clone_from(&sighting.nodes);
             new.other_members.clone_from(&sighting.other_members);
@@ -113,8 +119,9 @@ impl Directory {
             progress.percent = sighting.percent;
             progress.waits_for.clone_from(&sighting.waits_for);
         }
-        // A fence is the entry with which a group logs its own rename or deletion. Once it is logged, the record stops waiting for it.
-        // The fence of a group that a restore is replacing is handled by `finish_sealed_replacement` instead.
+        // A *fence* is an entry in the group's own log that announces its rename or deletion. The record lists the fence as pending
+        // until a report confirms it (`is_fenced`). The exception is a group that a restored group (`successor`) is about to replace:
+        // `finish_sealed_replacement` handles its fence.
         let is_being_replaced = old.successor != 0 && is_live(old);
         if sighting.is_fenced && !is_being_replaced {
             new = without_pending_fence(new);
@@ -127,12 +134,13 @@ impl Directory {
     /// - An outcast without a replica is taken off the list of outcasts, so that its node may join the group again.
     /// - A voter without a replica is removed by a move. A later move adds a new voter.
     pub(super) fn handle_missing_replicas(&mut self, changed: &mut BTreeMap<u32, GroupRecord>) {
-        for ((id, node), revision) in std::mem::take(&mut self.missing_replicas) {
+        for ((id, node), reported_revision) in std::mem::take(&mut self.missing_replicas) {
             let Some(old) = changed.get(&id).or(self.catalog.group(id)) else {
                 continue;
             };
-            // A report that was kept from an earlier tick has no revision, because it was checked then.
-            let is_outdated = revision.is_some_and(|revision| revision != old.revision);
+            // A new report counts only if the record still has the revision that the report names. A report that was kept from an
+            // earlier tick has passed this check, and has `None`.
+            let is_outdated = reported_revision.is_some_and(|revision| revision != old.revision);
             if is_outdated || old.state() == State::Purged {
                 continue;
             }
@@ -153,8 +161,8 @@ impl Directory {
                     ..current
                 });
                 new.r#move = current_move.or(Some(removal));
-                // The report is kept until the undone move has ended. Otherwise: 1. the move is undone; 2. the planner starts it
-                // again before the node's next report; 3. this repeats for ever.
+                // The report is kept until the undone move has ended. Otherwise the planner could start that move again before the
+                // node's next report, and the move would be started and undone for ever.
                 if current_move.is_some_and(|current| current.from != node) {
                     self.missing_replicas.insert((id, node), None);
                 }

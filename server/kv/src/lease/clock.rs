@@ -4,8 +4,11 @@
 //! it logs the ages in a [`LeaseCheckpoint`]. The next leader continues from the last checkpoint. The time between that checkpoint and
 //! the next leader's start is not counted, which prolongs the leases.
 //!
-//! A new leader does not use the time that it measured as a follower. Without this rule: 1. node A restarts and is elected; 2. it
-//! reports a lease's remaining TTL from the last checkpoint; 3. node B, which kept running and has measured more time, takes over;
+//! A new leader does not count the time that has passed while it was a follower. The rule prevents this sequence:
+//!
+//! 1. Node A restarts, and is elected.
+//! 2. A reports a lease's remaining TTL from the last checkpoint.
+//! 3. Node B takes over. It has kept running, and so has seen more time pass since that checkpoint.
 //! 4. B expires the lease earlier than A has reported.
 
 use std::time::{Duration, Instant};
@@ -117,8 +120,10 @@ impl Clock {
     }
 
     /// Returns a lease's age, which is the larger of two times:
-    /// - its age in the checkpoint, plus the part of the tenure after the checkpoint;
-    /// - the part of the tenure after its renewal.
+    /// - its age in the checkpoint, plus the part of the tenure after the checkpoint (zero if the checkpoint has no age for the lease);
+    /// - the part of the tenure after the lease's last renewal.
+    ///
+    /// For example, a lease that was 40 s old in the previous leader's checkpoint is 45 s old after 5 s of a new tenure.
     pub fn age(&self, lease: &Lease, tenure: Tenure) -> Duration {
         let logged_age = self.checkpoint.age(lease.renewal_index);
         let age_from_checkpoint =
@@ -129,11 +134,11 @@ impl Clock {
 
     /// Whether a checkpoint is due. A change of leader loses the time that no checkpoint has logged, so that time must stay short.
     ///
-    /// Between checkpoints, a stable leader waits a tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`], and at most
-    /// half the TTL. A short lease that is renewed on time thus needs no checkpoint. With long leases, checkpoints are so rare that
-    /// an idle group can still stop its heartbeats.
-    ///
-    /// A new leader waits at most a third of its tenure so far, so that leases expire even if the leader changes often.
+    /// A checkpoint is due once the time since the lease's last renewal or checkpoint reaches the shortest of three intervals:
+    /// - A tenth of the TTL, clamped to [`MIN_INTERVAL`] and [`MAX_INTERVAL`]. With long leases, checkpoints are thus so rare that an
+    ///   idle group can still stop its heartbeats.
+    /// - Half the TTL. A short lease that is renewed on time, before half its TTL has passed, thus needs no checkpoint.
+    /// - A third of the tenure so far. A new leader thus logs early, so that leases expire even if the leader changes often.
     pub fn needs_checkpoint(&self, lease: &Lease, tenure: Tenure) -> bool {
         let ttl = lease.ttl_duration();
         let stable_interval = (ttl / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);

@@ -42,8 +42,8 @@ impl KvMachine {
         memory.up_to_date_group()?.auth.caller(credentials).ok()
     }
 
-    /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: while an entry is
-    /// being applied, only the token's signature is checked.
+    /// Whether a request appears to come from one of the group's users. This is an estimate that never blocks: if the group's
+    /// state is not available at once, as while an entry is being applied, only the token's signature is checked.
     pub(crate) fn seems_authenticated(&self, group: GroupId, credentials: &Credentials) -> bool {
         let Some(slot) = self.inner.find_slot(group) else {
             return false;
@@ -74,7 +74,7 @@ impl KvMachine {
         slot.is_some_and(|slot| slot.is_auth_disabled.load(Ordering::Relaxed))
     }
 
-    /// Checks that the sender has the permission that a read-only request needs.
+    /// Checks that the sender of a read-only request has the permission `need`.
     pub fn check(
         &self,
         group: GroupId,

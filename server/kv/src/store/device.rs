@@ -8,12 +8,12 @@
 //! 3. No member is left to rebuild the others.
 //!
 //! `EIO`, `ENOTCONN`, `ESTALE` and `ETIMEDOUT` are first treated as transient. After each such error the store *probes* the disk:
-//! it writes, syncs and reads a temporary file. If the probe fails, the disk is failing. If probes succeed while one group's errors
-//! persist and another member leads that group, the local replica is damaged.
+//! it writes, syncs and reads a temporary file. There are three cases (see also `docs/internals/store.md#a-failing-disk`):
 //!
-//! The condition about the leader protects a group's last copy. If only one replica still has the state, that replica is the leader, so
-//! it sees no other leader. Without another leader, errors count as damage only after 120 s instead of 10 s, and the node meanwhile
-//! tries to transfer the leadership. `docs/internals/store.md#a-failing-disk` lists all outcomes.
+//! - The probe fails. The disk is failing, and no replica counts as damaged.
+//! - Probes succeed, and another member leads the group. The local replica is damaged once its errors have lasted 10 s under that leader.
+//! - Probes succeed, and no other member leads the group. The local replica may then be the last one that has the state. The node
+//!   tries to transfer the leadership every 10 s, and the replica is damaged only once its errors have lasted 120 s.
 //!
 //! The node also *polls* the reads in progress every 200 ms, to detect a disk that hangs without an error.
 
@@ -39,7 +39,7 @@ const DAMAGE_DELAY: Duration = Duration::from_secs(10);
 const DAMAGE_DELAY_WITHOUT_OTHER_LEADER: Duration = Duration::from_secs(120);
 /// Two errors that are at least this far apart are unrelated.
 const MAX_ERROR_GAP: Duration = Duration::from_secs(60);
-/// The device is slow if this many of the last 16 polls found a read that was already open at the previous poll.
+/// The device is slow if this many of the last 16 polls found a *stalled* read: one that was already in progress at the previous poll.
 const SLOW_POLL_THRESHOLD: u32 = 5;
 /// A probe fails if its read takes this long.
 const SLOW_READ: Duration = Duration::from_millis(200);
@@ -71,10 +71,10 @@ struct Suspect {
     other_leader: Option<NodeId>,
     /// The time from which [`DAMAGE_DELAY`] is measured: the first error, the last change of leader, or the last request for a transfer.
     delay_started_at: Instant,
-    /// Whether `record_leaders` last found that no other member leads the group.
+    /// Whether `Device::record_leaders` has checked this group, and last found no other leader.
     ///
-    /// This differs from `other_leader.is_none()` only before that function first sees the suspect. A starting node does not call it
-    /// yet, so the shorter `DAMAGE_DELAY` applies there. That is safe, because a starting node discards no state.
+    /// The flag is false until the first check, so the short `DAMAGE_DELAY` applies until then. A node makes no such checks while it
+    /// starts. The short delay is safe there, because a starting node discards no state.
     is_known_to_lack_other_leader: bool,
 }
 
@@ -119,8 +119,10 @@ impl Device {
         self.is_failing.fetch_or(self.is_slow(), Relaxed);
     }
 
-    /// Records which other member leads each group that has errors. Returns the groups that have had errors for [`DAMAGE_DELAY`]
-    /// without such a leader. The caller should transfer their leadership to another member.
+    /// Records the leader of each group that has errors. `other_leader` returns that leader, or `None` if it is this node or unknown.
+    ///
+    /// Returns the *overdue* groups, which have had errors for [`DAMAGE_DELAY`] while no other member led them. The caller should
+    /// transfer their leadership to another member.
     pub fn record_leaders(
         &self,
         now: Instant,
@@ -130,15 +132,16 @@ impl Device {
         for (&group, suspect) in self.suspects.lock().iter_mut() {
             let (leader, previous_leader) = (other_leader(group), suspect.other_leader);
             suspect.is_known_to_lack_other_leader = leader.is_none();
-            let is_overdue = suspect.is_known_to_lack_other_leader
-                && suspect.last_error >= suspect.delay_started_at + DAMAGE_DELAY;
+            let has_leader_changed = leader != previous_leader;
+            let is_overdue =
+                leader.is_none() && suspect.last_error >= suspect.delay_started_at + DAMAGE_DELAY;
             // The delay restarts with each new leader. It also restarts for an overdue group, so that the group's leadership transfer is
             // requested only once per delay.
-            if leader != previous_leader || is_overdue {
+            if has_leader_changed || is_overdue {
                 suspect.other_leader = leader;
                 suspect.delay_started_at = now;
             }
-            if is_overdue && leader == previous_leader {
+            if is_overdue && !has_leader_changed {
                 overdue.push(group);
             }
         }
@@ -184,13 +187,13 @@ impl Device {
             is_known_to_lack_other_leader: false,
         });
         suspect.last_error = now;
-        let has_failed_under_other_leader = !suspect.is_known_to_lack_other_leader
-            && now >= suspect.delay_started_at + DAMAGE_DELAY;
-        has_failed_under_other_leader
+        let short_delay_applies = !suspect.is_known_to_lack_other_leader;
+        (short_delay_applies && now >= suspect.delay_started_at + DAMAGE_DELAY)
             || now >= suspect.first_error + DAMAGE_DELAY_WITHOUT_OTHER_LEADER
     }
 
-    /// Whether a probe of the device succeeds in time. A lack of space or descriptors is not the device's fault.
+    /// Whether a probe of the device succeeds in time. An error that is not the device's fault, such as a lack of space or of file
+    /// descriptors, counts as a success.
     fn probe_succeeds(&self) -> bool {
         probe(&self.dir).map_or_else(|error| !is_device_failure(&error), |time| time < SLOW_READ)
     }

@@ -1,8 +1,9 @@
 //! Reclaims the disk space of deleted rows ("garbage") in a group's LSM tree. The store's garbage collection calls it.
 //!
-//! The tree keeps its rows in sorted files, the *tables*, and its long values in separate *value files*. There are two stages:
+//! The tree keeps its rows in sorted files, the *tables*, and its long values in separate *value files* ("blob files" in `lsm_tree`).
+//! A *checkpoint* writes the group's in-memory changes to the tree as new files. `Tree::reclaim` has two stages:
 //!
-//! 1. A merge of all tables drops the deleted rows, and the value files without live values.
+//! 1. A merge of all tables (a major compaction) drops the deleted rows, and the value files without live values.
 //! 2. If the other value files hold too much garbage, their live values are rewritten in *rounds*. A round copies as many values into
 //!    new files as the free space allows, and ends with a merge that frees the old files. This stage thus works on a nearly full disk.
 //!
@@ -22,8 +23,7 @@ use crate::error::StoreError;
 use crate::rows::head::MAX_INLINE_BYTES;
 use crate::rows::key;
 
-/// A round copies its values in batches of at most this size. A batch blocks the group's checkpoints, which write its in-memory changes
-/// to the tree.
+/// A round copies its values in batches of at most this size. A batch blocks the group's checkpoints.
 const MAX_BATCH_BYTES: u64 = if cfg!(test) { 256 << 10 } else { 128 << 20 };
 /// How long a rewrite waits for the readers of the files that it has replaced.
 const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,9 +33,9 @@ const MIN_GARBAGE_BYTES: u64 = 64 << 10;
 /// How much garbage justifies a rewrite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effort {
-    /// Garbage is at least a third of the tree. At most two bytes are thus rewritten for each deleted byte.
+    /// Garbage must be at least a third of the tree. At most two bytes are thus rewritten for each deleted byte.
     Amortized,
-    /// Garbage is at least a sixteenth of the tree. This applies while the disk is nearly full.
+    /// Garbage must be at least a sixteenth of the tree. This applies while the disk is nearly full.
     Eager,
     /// Any amount of garbage is reclaimed.
     Complete,
@@ -61,12 +61,13 @@ pub(super) struct GarbageStats {
 impl GarbageStats {
     /// Reads the statistics of a tree that was just opened.
     pub fn read(lsm: &AnyTree) -> Result<Self, StoreError> {
+        // The tree stores `deleted_bytes` in a row of its own.
         let row = lsm.get(key::DELETED_BYTES, SeqNo::MAX)?;
-        let row = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
+        let stored_count = row.and_then(|row| <[u8; 8]>::try_from(&*row).ok());
         // A merge drops the tombstones (the markers of deleted rows), but does not reset the stored count of deleted bytes. A tree without
         // tombstones has thus been merged, and its stored count is outdated.
-        let row = row.filter(|_| lsm.tombstone_count() > 0);
-        Ok(Self::measure(lsm).with_deleted(row.map_or(0, u64::from_le_bytes)))
+        let valid_count = stored_count.filter(|_| lsm.tombstone_count() > 0);
+        Ok(Self::measure(lsm).with_deleted(valid_count.map_or(0, u64::from_le_bytes)))
     }
 
     /// Measures everything but `deleted_bytes`, which `lsm_tree` does not track.
@@ -107,8 +108,8 @@ impl GarbageStats {
     /// Whether there are too many small value files. Each checkpoint adds one, and opening the tree reads the end of each.
     fn is_fragmented(self) -> bool {
         let full_files = self.value_file_bytes / VALUE_FILE_BYTES;
-        // The limit is 64 files, plus twice the number that the values need, plus the square root of their size in 4 KiB pages.
-        self.value_file_count > 64 + 2 * full_files + (self.value_file_bytes >> 12).isqrt()
+        let pages_of_4_kib = self.value_file_bytes >> 12;
+        self.value_file_count > 64 + 2 * full_files + pages_of_4_kib.isqrt()
     }
 }
 
@@ -136,13 +137,15 @@ impl Tree {
         while next_key.is_some() && !self.is_deleted() && !space.is_stopping() {
             let _reserved = space.reserve_for_rewrite(self.disk_bytes());
             // The minimum of 1 makes each round copy at least one value.
-            let mut free_bytes = space.account.room_to_rewrite().max(1);
-            while free_bytes > 0
+            let mut round_bytes_left = space.account.room_to_rewrite().max(1);
+            while round_bytes_left > 0
                 && let Some(first) = next_key.take()
             {
-                let bytes = free_bytes.min(MAX_BATCH_BYTES);
-                next_key = self.ingest(|lsm| copy_values(lsm, &first, bytes))?;
-                free_bytes = (free_bytes - bytes).min(space.account.room_to_rewrite());
+                let batch_bytes = round_bytes_left.min(MAX_BATCH_BYTES);
+                next_key = self.ingest(|lsm| copy_values(lsm, &first, batch_bytes))?;
+                // The free space is measured again, because other writers also use it.
+                round_bytes_left =
+                    (round_bytes_left - batch_bytes).min(space.account.room_to_rewrite());
             }
             self.merge_all_tables(space)?;
             if next_key.is_some() && !self.wait_for_old_views() {
@@ -167,7 +170,8 @@ impl Tree {
         let merge = || {
             self.create_version(|lsm, oldest_read_seqno| {
                 let garbage_stats = self.garbage_stats();
-                // `row_count` includes the tombstones. In the merge, each tombstone disappears together with the row that it deletes.
+                // The size of the merged tables is estimated. `row_count` includes the tombstones, and each tombstone disappears
+                // together with the row that it deletes. For example, a `row_count` of 100 with 30 tombstones leaves 40 rows.
                 let (row_count, tombstones) = (lsm.approximate_len() as u64, lsm.tombstone_count());
                 let bytes_per_row =
                     garbage_stats.table_bytes / row_count.saturating_sub(tombstones).max(1);
@@ -175,7 +179,8 @@ impl Tree {
                 // The merge fails early if the disk lacks the space for the merged tables.
                 space.check_free(bytes_per_row * remaining_rows)?;
                 catch_panic(|| lsm.major_compact(TABLE_BYTES, oldest_read_seqno))?;
-                // The merge keeps the deleted rows that an old view can still read. Their bytes then still count as garbage.
+                // The merge keeps the deleted rows that an old view can still read. The count of garbage is lowered only if no such
+                // rows can remain.
                 if lsm.tombstone_count() == 0 || !self.has_old_views() {
                     self.update_deleted_bytes(|deleted| {
                         deleted.saturating_sub(garbage_stats.deleted_bytes)
@@ -208,8 +213,8 @@ fn copy_values(
         }
         let (key, value) = row.into_inner()?;
         if value.len() >= MAX_INLINE_BYTES {
-            // The length in a value file has no checksum, so it is verified here. Otherwise the copy would give a damaged value a
-            // valid checksum.
+            // A value file stores each value's length without a checksum, so the length is compared with the one in the table.
+            // Otherwise the copy would give a damaged value a valid checksum.
             if lsm.size_of(&key, SeqNo::MAX)? != u32::try_from(value.len()).ok() {
                 return Err(damaged_file(
                     "a value has another length than its table says",

@@ -57,8 +57,8 @@ pub(crate) struct NodeSettings {
 pub(crate) enum Identity {
     /// The operator has chosen the id.
     Node(NodeId),
-    /// The operator has chosen a fixed slot number (`--seat`), and each new disk in that slot gets a new node id. The value is the
-    /// id of the slot's first disk.
+    /// The operator has given the machine a fixed number, its *seat* (`--seat`). The machine gets a new node id with each new disk.
+    /// The value is the node id that belongs to the first disk.
     Seat(NodeId),
 }
 

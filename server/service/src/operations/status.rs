@@ -94,7 +94,6 @@ impl Operations {
             groups: api_statuses.collect(),
             peers: self.peer_statuses(peers.collect()),
             log: Some(self.log_status(&space)),
-            // `evaluate_health` evaluates the node's health rules now.
             condition: NodeCondition::from(self.node.evaluate_health().condition()).into(),
         })
     }

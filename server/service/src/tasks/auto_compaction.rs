@@ -52,12 +52,8 @@ struct RevisionSamples {
 impl RevisionSamples {
     /// Records a sample. Returns the revision up to which the group should be compacted, if that has advanced.
     fn sample(&mut self, retention: Retention, now: Instant, revision: i64) -> Option<i64> {
-        if revision < self.compacted
-            || self
-                .samples
-                .back()
-                .is_some_and(|last| revision < last.revision)
-        {
+        let last_revision = self.samples.back().map(|last| last.revision);
+        if revision < self.compacted || last_revision.is_some_and(|last| revision < last) {
             *self = Self::default(); // the revision has fallen, so a new group has taken over this id
         }
         let first_kept = match retention {
@@ -70,7 +66,8 @@ impl RevisionSamples {
                 {
                     self.samples.push_back(Sample { at: now, revision });
                 }
-                // The newest sample that is at least one retention period old gives the revision. Older samples are dropped.
+                // The first revision to keep is that of the newest sample that is at least one retention period old. Samples before
+                // that one are dropped.
                 let is_old = |sample: &Sample| now - sample.at >= kept;
                 while self.samples.get(1).is_some_and(is_old) {
                     self.samples.pop_front();
@@ -83,13 +80,14 @@ impl RevisionSamples {
     }
 }
 
-/// Compacts the groups that this node leads. Never returns. `gate` gives access to each group's log and state.
+/// Compacts the groups that this node leads, with `retention` as the default. Never returns. `gate` gives access to each group's log
+/// and state.
 pub async fn compact<B: Backend>(gate: Gate<B>, retention: Retention) {
     compact_by_policy(gate, Some(retention)).await;
 }
 
-/// As [`compact`], with the retention in each group's policy (its settings in the cluster's records). `default` applies if a policy
-/// sets none.
+/// Works like [`compact`], but the default retention is optional. A retention in a group's *policy* (its settings in the cluster's
+/// metadata records) overrides the default.
 pub(crate) async fn compact_by_policy<B: Backend>(gate: Gate<B>, default: Option<Retention>) {
     let sample_interval = |retention| match retention {
         Retention::Time(kept) => (kept / SAMPLES_PER_RETENTION).max(MIN_SAMPLE_INTERVAL),
@@ -119,15 +117,13 @@ async fn compaction_loop<B: Backend>(
     sample_interval: impl Fn(Retention) -> Duration,
 ) {
     let mut groups: BTreeMap<GroupId, RevisionSamples> = BTreeMap::new();
-    let (backend, mut pause) = (
-        gate.backend(),
-        default.map_or(POLICY_CHECK_INTERVAL, &sample_interval),
-    );
+    let backend = gate.backend();
+    // The sleep before the next pass. Each pass resets it, and then lowers it to the shortest sample interval of any group.
+    let mut pause = default.map_or(POLICY_CHECK_INTERVAL, &sample_interval);
     loop {
         tokio::time::sleep(pause.min(POLICY_CHECK_INTERVAL)).await;
         pause = default.map_or(POLICY_CHECK_INTERVAL, &sample_interval);
-        // Without a default, only the cluster's records can set a retention. Only a node that is registered
-        // ("enrolled") in a cluster has such records.
+        // A node that is not registered ("enrolled") in a cluster has no policies. Without a default, it has nothing to compact.
         if default.is_none() && !backend.records().is_enrolled() {
             continue;
         }
@@ -161,15 +157,15 @@ async fn compaction_loop<B: Backend>(
             let batch = batch.iter().copied();
             let compactions =
                 batch.map(|(group, first_kept)| compact_group(gate.clone(), group, first_kept));
-            for (group, first_kept) in compactions.collect::<JoinSet<_>>().join_all().await {
-                groups.entry(group).or_default().compacted = first_kept;
+            for (group, compacted) in compactions.collect::<JoinSet<_>>().join_all().await {
+                groups.entry(group).or_default().compacted = compacted;
             }
         }
     }
 }
 
-/// Compacts a group up to revision `first_kept`. Returns the group, and the new value for its `compacted`:
-/// that revision, or 0 after a failure, so that the next sample tries again.
+/// Compacts a group up to revision `first_kept`. Returns the group, and its new `RevisionSamples::compacted`. That value is
+/// `first_kept` after a success. It is 0 after a failure, so that the next sample tries again.
 async fn compact_group<B: Backend>(
     gate: Gate<B>,
     group: GroupId,

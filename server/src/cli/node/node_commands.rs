@@ -206,7 +206,7 @@ fn row(node: &NodeState) -> [String; 9] {
     ]
 }
 
-/// Returns the text below the table of nodes. The survey is the directory's report of the cluster's state.
+/// Returns the text below the table of nodes.
 fn summary(survey: &SurveyResponse) -> String {
     let voters = survey
         .directory

@@ -2,8 +2,7 @@
 //!
 //! The caller collects these raw facts, and the step applies all thresholds. The *directory* is the cluster's metadata group.
 //!
-//! A `Disk` has the two measured properties of a disk: its `FreeSpace` and its `Pace`. `Condition` sums them up for the health rules,
-//! and `NodeCondition` is the coarser form that the API shows.
+//! A step receives one `Observations` value. All other types in this file are parts of that value, or results of its `Lookups`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +31,6 @@ pub struct Observations<'a> {
     pub connected: BTreeSet<NodeId>,
     /// Whether peers refuse this node's connections.
     pub is_shut_out: bool,
-    /// Whether the node is registered in a directory, and in contact with its leader.
     pub enrolment: Enrolment,
     /// Whether the peers' copies of the directory's records have diverged from this node's copy.
     pub has_conflicting_records: bool,
@@ -45,7 +43,7 @@ pub struct Observations<'a> {
     pub lookups: &'a dyn Lookups,
 }
 
-/// The facts that a step looks up on demand, which it does only during startup or a fault. No method blocks.
+/// The facts that a step looks up on demand. A step needs them only during startup or a fault. No method blocks.
 pub trait Lookups {
     /// Returns the groups that have a replica on this node.
     fn groups(&self) -> Vec<GroupId>;
@@ -55,17 +53,17 @@ pub trait Lookups {
     fn members(&self, group: GroupId) -> Option<Configuration>;
     /// Returns a sample of the other nodes that the directory lists. This node would forward client calls to them.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
-    /// Fails if this node replaces one that lost its disk, and the cluster has not yet repaired that loss.
+    /// Fails until the cluster has replaced the replicas that were lost with this machine's previous disk.
     ///
-    /// A *seat* is the fixed number of a machine. The machine keeps its seat when it gets a new disk, but its node id changes.
+    /// The check applies only to a machine with a *seat*: a fixed number that the machine keeps when a new disk gives it a new node id.
     fn check_seat(&self) -> Result<(), Unhealed>;
 }
 
 /// The result of an action that an earlier step requested, or a notice from a peer.
 #[derive(Debug, Clone)]
 pub enum Input {
-    /// A peer has responded to a health check, or to a probe (a minimal request that tests the network path). The health is `None` for
-    /// a probe, and for a peer of an older release.
+    /// A peer has responded to a health check, or to a probe (a minimal request that tests the network path). The `PeerHealth` is
+    /// `None` for a probe, and for a peer of an older release.
     Responded(NodeId, Option<PeerHealth>),
     /// A health check or probe of this peer has failed.
     NoResponse(NodeId),
@@ -73,11 +71,11 @@ pub enum Input {
     Notice(NodeId, Box<PeerRequest>),
     /// This node has finished sending its notice to a peer.
     Notified(NodeId),
-    /// The local follower of this group has passed a self-test: it has applied a read index in time.
+    /// The local follower of this group has passed a self-test: it has obtained a read index, and applied its log up to it in time.
     TestPassed(GroupId),
     /// The local follower of this group has failed that self-test.
     TestFailed(GroupId),
-    /// The result of a visit, which reads the replication progress of the groups that this node leads.
+    /// The replication progress of the groups that this node leads. `Scope` says which were read: all groups, or only lagging ones.
     Visited(Scope, Vec<LedGroup>),
 }
 
@@ -95,9 +93,9 @@ pub enum FreeSpace {
     /// All writes.
     #[default]
     Puts,
-    /// Only the reserve is left. It takes deletions and the entries that leaders send, but no puts from this node's clients.
+    /// Deletions and the entries that leaders send, but no puts from this node's clients. Only a reserve of free space is left.
     Deletions,
-    /// Like `Deletions`, but half of the reserve is used.
+    /// Like `Deletions`, but half of that reserve is used.
     FewDeletions,
     /// No writes.
     Nothing,
@@ -114,7 +112,7 @@ pub enum Pace {
     Stuck,
 }
 
-/// The overall state of a node's disk, which decides what writes the node accepts.
+/// The summary of a [`Disk`], which decides what writes the node accepts. The API shows it in a coarser form, as `NodeCondition`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     /// The node accepts all writes.
@@ -183,7 +181,7 @@ pub enum Enrolment {
     Confirmed,
 }
 
-/// The replicas that are not in normal service.
+/// This node's replicas that are not in normal service, and two flags that sum up all its replicas.
 #[derive(Debug, Clone, Default)]
 pub struct Unsettled {
     /// The replicas that know no leader.
@@ -211,8 +209,9 @@ impl Unsettled {
     }
 }
 
-/// The state of a replica that waits for a leader to admit it (confirm it as a member). The node normally sends the event
-/// `member_ready` to its watchers only after that admission.
+/// Whether the node has reported a replica as ready, although no leader has admitted that replica yet.
+///
+/// The report is the event `member_ready`, which the node normally sends to its event subscribers only after the admission.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
     /// The event has not been sent yet.
@@ -238,7 +237,7 @@ pub enum Standing {
     Witness,
     /// The replica has no usable state machine.
     NoState,
-    /// The replica has not applied a read index since it started, or since its state was rebuilt.
+    /// The replica has not yet applied its log up to a read index since it started, or since its state was rebuilt.
     Replaying,
     /// The replica has caught up, and is in service.
     Current,

@@ -1,13 +1,15 @@
 //! `etcdserverpb.KV`: reads and writes of keys.
 //!
-//! The service reaches a group's log and state through the [`Gate`]. A write is proposed to the log. A read waits for the group's
-//! rate limit, then until the replica has applied the entries that it must see (the read barrier), and then reads the local state.
+//! The service reaches a group's log and state through the [`Gate`]. A write is proposed to the log. A read has four steps:
+//!
+//! 1. `Gate::ticket` waits for the group's rate limit, and returns a `Permit`, which records the request's cost and timing.
+//! 2. `wait_to_read` waits until the replica has applied the entries that the read must see (the *read barrier*).
+//! 3. The local state is read. A read that may block runs on a thread, and queues for it in the permit's *lane* (`Gate::read_in_lane`).
+//! 4. `Permit::succeed` ends the request, and charges the group for the size of the response.
 //!
 //! Each response reserves its size in a memory budget until the client has received it. Slow clients therefore cannot exhaust the
-//! node's memory. `Gate::answers` returns that budget, and `counted` ties a reservation to its response.
-//!
-//! `Gate::ticket` waits for the group's rate limit, and returns a `Permit`. The permit records the request's cost and trace, and names
-//! its *lane*: the queue for this kind of work. `Permit::succeed` ends the request with the size of its response.
+//! node's memory. `Gate::answers` returns that budget, and `counted` ties a reservation to its response. A very small response needs
+//! no reservation, and has `None`.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::{GroupId, Index};
@@ -49,8 +51,9 @@ impl<B: Backend> KvService<B> {
         Self { gate }
     }
 
-    /// Resolves a call's group and credentials. Also returns a copy of the service for this call, whose reads and writes fail if
-    /// the client chose the group by a name that the group has since lost.
+    /// Resolves a call's group and credentials, and returns a copy of the service for this call.
+    ///
+    /// If the client has selected the group by name, the copy's reads and writes fail once the group no longer has that name.
     fn enter<T>(&self, request: &Request<T>) -> Result<(Self, GroupId, Credentials), Status> {
         let (gate, group, credentials) = self.gate.enter(request)?;
         Ok((Self { gate }, group, credentials))
@@ -188,7 +191,8 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // `range_now` returns `None` instead of blocking. A read that fails here, or exceeds the budget, is repeated on a thread.
+        // `range_now` returns `None` instead of blocking, and `hold` reserves the response's memory. Unless both succeed, the read is
+        // repeated on a thread.
         let from_memory =
             self.gate
                 .backend()
@@ -223,8 +227,8 @@ impl<B: Backend> KvService<B> {
         group: GroupId,
         is_serializable: bool,
     ) -> Result<Index, Status> {
-        // Every trace has the stages of a write, and `stamp` ends the given stages now. A read thus records its wait for the barrier
-        // as `Peers`, and spends no time in `Log` and `Apply`.
+        // The permit's timing uses the stages of a write, even for a read. `stamp` records that the given stages end now. The wait for
+        // the barrier thus counts as the stage `Peers`, while `Log` and `Apply` take no time.
         permit.stamp(&[Stage::Admission, Stage::Log]);
         let read_index = self.gate.barrier(group, is_serializable).await?;
         permit.stamp(&[Stage::Peers, Stage::Apply]);
@@ -271,14 +275,11 @@ impl<B: Backend> KvService<B> {
         let read_index = self
             .wait_to_read(&mut permit, group, is_serializable)
             .await?;
-        // Refuse a transaction that would visit too many keys. `reach_of_consulted` lists the transaction's key ranges, or returns
-        // `None` if the transaction is cheap. `work` fails if the ranges are too large.
-        if let Some(key_ranges) = self
-            .gate
-            .backend()
-            .machine()
-            .reach_of_consulted(group, request)
-        {
+        // The state machine calls a read-only transaction a *consultation*. `reach_of_consulted` returns its key ranges, or `None` if
+        // the transaction is cheap.
+        let machine = self.gate.backend().machine();
+        if let Some(key_ranges) = machine.reach_of_consulted(group, request) {
+            // This call refuses a transaction that would visit too many keys.
             self.gate.work(group, &key_ranges).await?;
         }
         let request = request.clone();
@@ -287,7 +288,6 @@ impl<B: Backend> KvService<B> {
             group,
             credentials,
             move |machine, credentials, should_continue| {
-                // `consult` evaluates the transaction without the log.
                 machine.consult(group, read_index, credentials, &request, should_continue)
             },
         );
@@ -303,10 +303,10 @@ impl<B: Backend> KvService<B> {
 /// Runs `read` with the consistency that the client requested. A serializable read of a future revision is repeated as a
 /// linearizable read.
 ///
-/// The client may have learnt that revision from another node, so this node must catch up first. Otherwise:
-/// 1. a transaction of etcd's client library reads its first key at one node;
-/// 2. it reads the other keys at that revision, from whichever node its load balancer picks;
-/// 3. that node is slightly behind, and the transaction fails permanently.
+/// The client may have learnt that revision from another node, so this node must catch up first. The retry prevents this sequence:
+/// 1. A transaction of etcd's client library reads its first key at one node.
+/// 2. It reads the other keys at the revision of that first read, from whichever node its load balancer picks.
+/// 3. That node is slightly behind, and the transaction fails permanently.
 async fn with_linearizable_retry<T, F: Future<Output = Result<T, Status>>>(
     is_serializable: bool,
     read: impl Fn(bool) -> F,

@@ -6,6 +6,9 @@
 //!
 //! If the two histories differ, the backup starts a new *timeline*, which is a new branch of history in the bucket. One cause is a
 //! *quorum recovery*, in which an operator makes a group continue without the members that it has lost.
+//!
+//! A feed belongs to one term of leadership. Its *position* is the end of the chain that its next slice continues. It uploads in
+//! *rounds*, which two loops run: the slice loop runs `SliceOnly` rounds, and the base loop runs `MayUploadBase` rounds.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -25,7 +28,7 @@ pub(super) enum Listing {
     Complete,
     /// Nothing is set, because this replica may be stale or may not upload.
     ReplicaNotReady,
-    /// Nothing is set, because the comparison needs a download of the whole chain. The feed's loop for bases was woken to do that.
+    /// Nothing is set, because the comparison needs a download of the whole chain. The base loop was woken to do that.
     AwaitsBaseLoop,
 }
 
@@ -40,15 +43,18 @@ impl Feed {
     ) -> Result<Listing, Error> {
         // The tip is the end of the newest chain in the bucket.
         let mut tip = archive.tip(Timeline::of_term(self.group.0, self.term.0))?;
-        let chain_end =
-            |position: Option<Position>| position?.last.map(|it| (it.timeline, it.end(), it.time));
-        // `Descent` says how the group's history relates to the chain. A chain that ends where this feed left it needs no check.
-        let descent =
-            if tip.position.is_some() && chain_end(tip.position) == chain_end(progress.position) {
-                Some(Descent::Proven)
-            } else {
-                self.compare_histories(shipper, archive, &mut tip, kind)?
-            };
+        let chain_end = |position: Option<Position>| {
+            let last_object = position?.last?;
+            Some((last_object.timeline, last_object.end(), last_object.time))
+        };
+        let ends_at_own_position =
+            tip.position.is_some() && chain_end(tip.position) == chain_end(progress.position);
+        // `Descent` says whether the group's history includes the chain. A chain that ends where this feed left it needs no check.
+        let descent = if ends_at_own_position {
+            Some(Descent::Proven)
+        } else {
+            self.compare_histories(shipper, archive, &mut tip, kind)?
+        };
         // `unproven_end` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
         let (timeline, position, unproven_end) = match descent {
             None => return Ok(Listing::ReplicaNotReady),
@@ -78,8 +84,11 @@ impl Feed {
     /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale,
     /// or may not upload.
     ///
-    /// A group counts as behind the bucket only if it is still behind after a read index that was requested after the listing.
-    /// Otherwise: 1. a leader is deposed; 2. its successor uploads; 3. the old leader begins a newer timeline with older data.
+    /// A replica that seems to be behind the bucket may only be stale. It therefore requests a read index after the listing, and
+    /// compares again. That second comparison counts only if the replica has applied the read index. The rule prevents this sequence:
+    /// 1. A leader is deposed without noticing it.
+    /// 2. Its successor uploads newer changes.
+    /// 3. The old leader finds itself behind the bucket, and begins a newer timeline with older data.
     fn compare_histories(
         &self,
         shipper: &Shipper,
@@ -105,7 +114,7 @@ impl Feed {
                 return Ok(None);
             }
         }
-        // The replica must not upload before it has applied an entry of this feed's term, or after a later quorum recovery.
+        // An upload requires that the replica has applied an entry of this feed's term, and that no quorum recovery has followed.
         if !self.may_ship(&cut) {
             return Ok(None);
         }
@@ -120,8 +129,10 @@ impl Feed {
     /// Returns the new timeline for a group whose history differs from that in the bucket.
     ///
     /// If the bucket shows a quorum recovery after this feed's term, the cluster's metadata must confirm that this node is still a member.
-    /// Otherwise: 1. the members that were declared lost start again; 2. they elect a leader among themselves; 3. their
-    /// old data becomes the group's newest restore point.
+    /// The rule prevents this sequence:
+    /// 1. The members that were declared lost start again.
+    /// 2. They elect a leader among themselves.
+    /// 3. Their old data becomes the group's newest restore point.
     fn new_timeline(&self, shipper: &Shipper, tip: &Tip) -> Result<Timeline, Error> {
         if tip.follows_recovery_after(self.term.0) && !shipper.is_confirmed_member(self.group) {
             return Err(Error::Ahead {

@@ -96,12 +96,12 @@ impl HostDriver {
 
     /// Cancels the running leadership transfers, and applies a new decision about this node's leaderships.
     ///
-    /// The successors in a transfer are the nodes that may take over. An empty set permits any voter, and is for callers that do not
-    /// know the health of their peers.
+    /// `Shift::TransferLeadership` lists the successors: the nodes that may take over. An empty set permits any voter, and is for
+    /// callers that do not know the health of their peers.
     pub async fn shift(&mut self, shift: Shift) {
         self.transfers.shutdown().await;
         match shift {
-            // `give_way` stops asking for the leadership of any group, and `lead_again` resumes that.
+            // A node normally asks to lead the groups whose preferred leader it is. `give_way` stops that, and `lead_again` resumes it.
             Shift::GiveWay => self.host.give_way(),
             Shift::LeadAgain => self.host.lead_again(),
             Shift::TransferLeadership(successors) => {
