@@ -1,10 +1,11 @@
 //! Detects a rollback of the directory, and finds the groups that the rollback has dropped.
 //!
-//! The directory is the Raft group that stores the cluster's metadata: one record for each node and each group. The backup holds
-//! copies of these records. A rollback resets the directory's disks to an earlier state, so the newer records are lost.
+//! The directory is the Raft group that stores the cluster's metadata: one record for each node and each group. The backup (an
+//! `Archive` in a bucket) holds a series of *copies*, each with all records at one moment. Two events break the directory's history:
 //!
-//! After a rollback, the directory uploads its records in a new *timeline*, which is a separately numbered history. The last copy
-//! of each former timeline still describes the dropped groups.
+//! - A *rollback* resets the directory's disks to an earlier state, so the newer records are lost. The later copies form a new
+//!   *timeline*, which is a separately numbered series. The last copy of each former timeline still describes the dropped groups.
+//! - A *recovery* rebuilds the directory after a loss of its quorum, and raises the directory's *generation* number.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,11 +20,15 @@ use crate::name::{Listed, RecordsName};
 
 /// Whether the records `current` can be a later version of the `stored` ones in the bucket. After a rollback, they cannot.
 ///
-/// The check relies on three rules: no record is ever removed, no purge (final deletion of a group) is undone, and each change
-/// gives a record the directory's next revision. It does not compare whole records, because a node of an earlier release drops the
-/// fields that it does not know.
+/// The check relies on three rules of the directory:
+///
+/// - No record is ever removed.
+/// - No purge (final deletion of a group) is undone.
+/// - Each change raises the directory's revision, and stores that revision in the changed record.
+///
+/// Only some fields of a record are compared, because a node of an earlier release drops the fields that it does not know.
 pub fn descends(current: &Records, stored: &Records) -> bool {
-    // A position is `(generation, revision)`. The generation rises when the directory is recovered after a loss of its quorum.
+    // A position is the directory's `(generation, revision)`, which the cluster's own record holds.
     let [current_position, stored_position] =
         [current, stored].map(|it| position(&it.cluster.unwrap_or_default()));
     let (current_generation, _) = current_position;
@@ -54,7 +59,7 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         && unmatched_groups.is_empty()
 }
 
-/// Whether a later recovery of the directory has declared this node lost ("retired" it), according to the `stored` records.
+/// Whether the `stored` records come from a recovery that `current` has missed, and that has declared `node` lost ("retired" it).
 ///
 /// Such a node must not begin a timeline, because its outdated records would hide those of the recovered cluster.
 pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {
@@ -89,7 +94,7 @@ impl Archive {
         let mut found = Vec::new();
         for timeline in timelines(copies).rev().skip(1) {
             match self.last_records(timeline) {
-                Ok((at, records)) => found.push((timeline[at].name, records)),
+                Ok((copy_index, records)) => found.push((timeline[copy_index].name, records)),
                 // A timeline without a readable copy is skipped.
                 Err(error) if error.is_unreadable() => {}
                 Err(error) => return Err(error),
@@ -107,6 +112,7 @@ impl Archive {
         let mut seen_ids: BTreeSet<u32> = newest.groups.iter().map(|it| it.group_id).collect();
         let mut dropped = Vec::new();
         for (copy, records) in self.former_records(copies)? {
+            // `insert` is false for a group that a newer copy has too.
             let groups = records.groups.into_iter();
             let groups =
                 groups.filter(|it| !is_directory(it.group_id) && seen_ids.insert(it.group_id));
@@ -117,8 +123,8 @@ impl Archive {
 
     /// Returns a group id above all ids that the backup shows as used, so that a new group does not get the id of a dropped group.
     ///
-    /// The records of all timelines are considered. The groups' folders are considered too, because a group's data can be uploaded
-    /// before its record.
+    /// The records of all timelines are considered. The groups' folders in the bucket are considered too, because a group's data can
+    /// be uploaded before its record. The directory's own ids are ignored: they are a reserved range at the top.
     pub fn unused_id(
         &self,
         copies: &[Listed<RecordsName>],

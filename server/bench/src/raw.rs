@@ -5,7 +5,10 @@
 //! no space reclamation. It is first filled with zeros and synced, and then overwritten as a ring, so that a sync writes no
 //! metadata.
 //!
-//! A *record* is one encoded append. A *batch* is the set of records that the flusher writes together.
+//! A *record* is one encoded append. A *batch* is the set of records that the flusher writes together. A *round* is the
+//! set of appends that one writer submits together.
+//!
+//! `load` and `scan` are a second baseline, for reading: they write a file of records without a flusher, and read it back.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Read};
@@ -26,8 +29,8 @@ use super::{BenchError, Stop};
 const PAGE_BYTES: usize = 4096;
 /// The size of the checksum and the length that precede each record.
 const RECORD_HEADER_BYTES: usize = 8;
-/// The number of bytes that [`scan`] reads, and that `load` writes, at a time.
-const SCAN_BYTES: usize = 1 << 20;
+/// The number of bytes that [`scan`] reads, and that `load` writes, in one system call.
+const IO_CHUNK_BYTES: usize = 1 << 20;
 
 /// The records that wait for the flusher.
 #[derive(Default)]
@@ -191,7 +194,7 @@ impl Store for Raw {
     fn writer(&self, _: u32) -> impl Writer {
         RawWriter {
             raw: self,
-            record: Vec::new(),
+            records: Vec::new(),
         }
     }
 
@@ -206,19 +209,20 @@ impl Store for Raw {
 
 struct RawWriter<'a> {
     raw: &'a Raw,
-    record: Vec<u8>,
+    /// The encoded records of the current round.
+    records: Vec<u8>,
 }
 
 impl Writer for RawWriter<'_> {
     fn append(&mut self, round: &[Append]) -> Result<(), BenchError> {
-        self.record.clear();
+        self.records.clear();
         for append in round {
-            encode(&mut self.record, append, self.raw.payload_bytes);
+            encode(&mut self.records, append, self.raw.payload_bytes);
         }
         let shared = &self.raw.shared;
         let batch_number = {
             let mut pending = shared.pending.lock();
-            pending.buffer.extend_from_slice(&self.record);
+            pending.buffer.extend_from_slice(&self.records);
             pending.batch_number + 1
         };
         shared.wake_flusher();
@@ -259,7 +263,7 @@ pub(super) fn encode(out: &mut Vec<u8>, append: &Append, payload_bytes: u32) {
     out[start + 4..start + 8].copy_from_slice(&length.to_le_bytes());
 }
 
-/// Writes all `rounds` (lists of appends) to a new file, and syncs the file once at the end. [`scan`] reads such a file.
+/// Writes all `rounds` to a new file, and syncs the file once at the end. [`scan`] reads such a file.
 pub(super) fn load(
     path: &Path,
     rounds: impl Iterator<Item = Vec<Append>>,
@@ -278,7 +282,7 @@ pub(super) fn load(
         for append in &round {
             encode(&mut buffer, append, payload_bytes);
         }
-        if buffer.len() >= SCAN_BYTES {
+        if buffer.len() >= IO_CHUNK_BYTES {
             stop.check()?;
             write(&mut buffer)?;
         }
@@ -290,7 +294,7 @@ pub(super) fn load(
 /// Reads a whole file, verifies the checksum of every record, and returns the number of entries.
 pub(super) fn scan(path: &Path) -> Result<u64, BenchError> {
     let file = File::open(path).map_err(BenchError::file("opening", path))?;
-    let mut file = BufReader::with_capacity(SCAN_BYTES, file);
+    let mut file = BufReader::with_capacity(IO_CHUNK_BYTES, file);
     let (mut entries, mut body) = (0, Vec::new());
     loop {
         let mut header = [0; RECORD_HEADER_BYTES];

@@ -1,14 +1,11 @@
 //! Corruption detection: the members of a group compare hashes of their state through the group's log.
 //!
-//! A comparison runs through log entries called *checks*. A member *reports* its hash by logging a check. There are two kinds of
-//! comparison, which differ in how the first hash is reported:
+//! A comparison runs through log entries called *checks* (`HistoryCheck`). A member *reports* its hash by logging a check.
 //!
-//! - A comparison of *digests* (checksums of the whole state) begins with a check that reports nothing. Each member computes its digest
-//!   when it applies that check. The member that began the comparison then reports its digest in a second check.
-//! - A comparison of a *part* of the history (a range of revisions) begins with a check that already reports the leader's hash. Earlier
-//!   releases begin this kind.
-//!
-//! Each member then compares the reported hash with its own, and takes a `Decision`:
+//! 1. One member, the *initiator*, logs the check that begins the comparison. That check reports no hash.
+//! 2. Each member applies that check, and computes its hash at that point. The hash is a *digest*: a checksum of the whole state.
+//! 3. The initiator reports its hash in a second check.
+//! 4. Each member compares every reported hash with its own, and takes a `Decision`:
 //!
 //! | Situation | Action |
 //! |---|---|
@@ -25,6 +22,10 @@
 //! A comparison is repeated while members differ or have the alarm. A member disarms its alarm once its hash matches the majority.
 //! Every member tracks the comparison from the log, so a new leader continues where the old one stopped.
 //!
+//! Earlier releases begin another kind of comparison, in which this release still takes part. It hashes one *part* of the history
+//! (a range of revisions) at a time, and its first check already reports the leader's hash. `Due`, `Comparisons::due` and the
+//! ranges of revisions in this module serve that kind.
+//!
 //! This module does no I/O: hashes come from [`KvMachine`], and the node's corruption detection task carries out the decisions.
 //!
 //! `docs/internals/state.md#digests` describes how the alarm restricts a leader and its snapshots.
@@ -39,8 +40,8 @@ use multiraft_proto::kv_command::HistoryCheck;
 
 use super::machine::{AppliedCheck, HashedPart, Part};
 
-/// The value of `compacted` that marks a comparison of digests. No group is compacted at this revision, so a release without
-/// digests finds nothing to compare and reports nothing.
+/// The value of a check's field `compacted` that marks a comparison of digests. In a comparison of a part, that field is the revision
+/// of the group's last compaction. No group is compacted at -1, so a release without digests finds nothing to compare, and stays silent.
 const DIGEST_MARKER: i64 = -1;
 
 /// Whether a check begins a comparison of digests. The field `begun_by` is a log index and not a member: it is 0 in the first check of
@@ -87,7 +88,7 @@ struct Comparison {
     initiator: Option<u64>,
     /// When the comparison's latest entry was applied.
     updated_at: Instant,
-    /// When members were first found to differ in this part.
+    /// When members were first found to differ. The wait for disconnected members begins at this time.
     differs_since: Option<Instant>,
 }
 
@@ -261,9 +262,11 @@ impl Comparisons {
         let is_alarmed = alarmed.contains(&self.member);
         let reported = &comparison.reported;
         if !reported.contains_key(&self.member) {
-            // A member normally sends no report. It must report if it began the comparison of digests, or if another member has reported
-            // a different hash. An alarm is disarmed only by a majority of reports, so a member with the alarm reports, and the others
-            // follow.
+            // A member reports only in these cases, in the order of the conditions:
+            // - It has the alarm, which only the reports of a majority can disarm.
+            // - It is the initiator.
+            // - Another member has reported a different hash.
+            // - A member with the alarm has reported, and needs that majority.
             let must_report = is_alarmed
                 || comparison.initiator == Some(self.member)
                 || reported.values().any(|hash| *hash != own_hash)
@@ -299,9 +302,9 @@ impl Comparisons {
         }
     }
 
-    /// Returns the check with which the leader begins a comparison of digests.
+    /// Returns the check with which this member begins a comparison of digests.
     pub fn begin_digests(&self, attendance: Attendance) -> HistoryCheck {
-        let whole = HashedPart {
+        let placeholder = HashedPart {
             part: Part {
                 first: 0,
                 last: 0,
@@ -310,7 +313,7 @@ impl Comparisons {
             hash: 0,
             is_end: true,
         };
-        self.begin(&whole, attendance)
+        self.begin(&placeholder, attendance)
     }
 
     /// Returns the groups whose members differed in their latest comparison.

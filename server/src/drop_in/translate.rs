@@ -60,16 +60,16 @@ impl Setup {
             .clone_into(&mut member.name);
         // The id 1 is a placeholder. `start_node` sets the real one.
         let mut config = Config::new(NodeId::new(1).expect("1 is an id"));
-        let root = flags
+        let data_dir_path = flags
             .text("data-dir")
             .map_or_else(|| format!("{}.etcd", member.name).into(), PathBuf::from);
-        let data_dir = DataDir::new(root, flags.text("wal-dir").map(PathBuf::from));
+        let data_dir = DataDir::new(data_dir_path, flags.text("wal-dir").map(PathBuf::from));
         // As in etcd, the data is in the subdirectory `member`.
         config.data_dir = data_dir.member();
-        // The node's own access rules are turned off: it has no roles, and admits all clients. As in etcd, only the group's users
-        // control access.
+        // The node's own access rules are turned off: it has no roles, and admits all clients. As in etcd, only the etcd users
+        // of the member's one Raft group control access.
         (config.roles, config.clients) = (Roles::new(), vec!["*".to_owned()]);
-        // As in etcd, the listen flags alone decide which addresses are exposed.
+        // As in etcd, other machines may reach any address of the listen flags, even if it requires no certificates.
         (config.insecure_clients, config.insecure_peers) = (true, true);
         let peer_urls = urls_or_localhost(flags, "listen-peer-urls", PEER_PORT)?;
         let mut setup = Self {

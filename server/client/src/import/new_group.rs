@@ -41,7 +41,8 @@ impl NewGroup {
     /// 3. The other nodes join, even if `on_started` has failed. `on_joined` is called with the id of each.
     ///
     /// `follow` is set with `--follow`, which keeps copying changes from a running etcd. It has the etcd user, and a function that
-    /// replays the etcd's changes after the snapshot's revision. That replay runs concurrently with step 3.
+    /// replays those changes concurrently with step 3. The function gets the new group (`Target`), the task that renews the imported
+    /// leases (`Leases`), and the snapshot's revision.
     pub async fn run<E: From<Error>, F: Future<Output = Result<ImportResponse, E>>>(
         &self,
         upload: impl FnOnce(Importer, u32, ImportOptions) -> F,
@@ -77,10 +78,10 @@ impl NewGroup {
             )));
             return Err(error.into());
         }
-        let reported = on_started(&response);
+        let on_started_result = on_started(&response);
         self.join_others(group_id, on_joined, replay)
             .await
-            .and(reported)
+            .and(on_started_result)
     }
 
     /// Makes the nodes at the other endpoints join. `replay` copies the etcd's changes under `--follow`. The joins run

@@ -1,12 +1,17 @@
 //! The state machine's part in detecting replicas whose data differs, and the CORRUPT alarm that marks such a replica.
 //!
-//! The members of a group compare their states through log entries, called *checks* (see `compare.rs`). One check begins a
-//! comparison, and in later checks each member reports a hash of its state at that entry. In a comparison of *digests* (the
-//! checksums over all rows of a group), that hash is called the member's *fingerprint*.
+//! The members of a group compare their states through log entries, called *checks* (see `compare.rs`):
+//!
+//! 1. One check begins a comparison. Each member that applies it computes its *fingerprint*: a hash of the group's whole state.
+//! 2. The state machine publishes each applied check on a channel, which the node's corruption detection task reads.
+//! 3. That task reports the fingerprint in a further check if needed, and proposes the alarm for a member that differs.
+//!
+//! This kind of comparison is called a comparison of *digests*, after the checksums from which the fingerprint is computed. Earlier
+//! releases compare a range of revisions instead.
 //!
 //! The alarm belongs to one member, but is part of the replicated state, so every member knows which members have it.
 //!
-//! The methods that never wait read flags in the group's *slot*, which keeps copies of the group's state outside its lock.
+//! A method that is marked "Never waits" does not take the group's lock. It reads an atomic copy of a flag from the group's `Slot`.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -55,10 +60,9 @@ impl KvMachine {
         std::mem::take(&mut *self.inner.missed_checks.lock())
     }
 
-    /// Returns those of `groups` whose index of keys is in memory. Each item has the group's id, its newest revision, and whether any
-    /// member has the CORRUPT alarm.
+    /// Returns `(id, newest revision, whether any member has the CORRUPT alarm)` for each of `groups` that is in use.
     ///
-    /// The other groups are idle and are skipped. A write would have loaded the index, so they have not changed recently.
+    /// A group is in use if its index of keys is in memory. Each write loads that index, so the other groups have not changed recently.
     pub fn comparable(&self, groups: &[GroupId]) -> Vec<(GroupId, i64, bool)> {
         let loaded = groups.iter().filter(|group| self.inner.is_loaded(**group));
         let describe = |group: &Group| {
@@ -73,8 +77,11 @@ impl KvMachine {
             .collect()
     }
 
-    /// Returns the groups that need a comparison of digests: those that have changed since their last one, that are *unverified* (see
-    /// `Self::is_unverified`), or in which any member has the CORRUPT alarm. Never waits.
+    /// Returns the groups that need a comparison of digests. Never waits. A group needs one in any of these cases:
+    ///
+    /// - It has changed since its last comparison.
+    /// - It is unverified (see `Self::is_unverified`).
+    /// - Any of its members has the CORRUPT alarm.
     pub fn uncompared(&self) -> Vec<GroupId> {
         let slots = self.inner.slots.read();
         let to_compare = slots.iter().filter(|(_, slot)| {
@@ -83,8 +90,8 @@ impl KvMachine {
         to_compare.map(|(id, _)| *id).collect()
     }
 
-    /// Whether this node has read a group from its store or from a snapshot, and has not compared it since. The group's leader cannot
-    /// know that another member needs a comparison for this reason. Never waits.
+    /// Whether this node has read a group from its store or from a snapshot, and has not compared it since. Only this node knows that,
+    /// so it must begin the comparison even as a follower. Never waits.
     pub fn is_unverified(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
@@ -147,8 +154,9 @@ impl Writer<'_> {
         check
     }
 
-    /// Raises or disarms a member's CORRUPT alarm. NOSPACE is not recorded here, because each node derives it from its own disk.
-    /// The alarms that clients raise are in `options.rs`.
+    /// Raises or disarms a member's CORRUPT alarm. A request for any other alarm changes nothing.
+    ///
+    /// Each node derives NOSPACE from its own disk. The alarms that clients raise through etcd's API are handled in `options.rs`.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let member_id = request.member_id;
         let corrupt = &mut self.group.corrupt_members;

@@ -10,14 +10,24 @@
 //!        └─▶ large group: deferred, while a loader thread or a reader builds the index ───┘
 //! ```
 //!
-//! The group's `Slot` holds its locks, its deferred entries and its `Memory`. That enum says how much of the group is in memory: nothing
-//! (`Absent`), all but the index (`Idle`, or `Loading` during the load), or everything (`Loaded`).
+//! The group's `Slot` holds its locks, its deferred entries and its `Memory`, which is one of these:
+//!
+//! | `Memory` | Content |
+//! |---|---|
+//! | `Absent` | Nothing. |
+//! | `Idle`, `Loading` | Everything but the index. In `Loading`, the index has been requested. |
+//! | `Loaded` | Everything. |
+//! | `Discarded`, `Damaged` | Nothing, until the Raft engine replaces or removes the group's state. |
+//!
+//! The slot also has lock-free copies of some fields, so `refresh_copies` follows a change of the `Memory`.
 //!
 //! Deferred entries are applied as soon as the index is built, and before any reader sees the group.
 //!
-//! The Raft engine counts deferred entries as applied. A checkpoint, which writes the group's state to disk, stores the true
-//! applied index, so a restart replays any entries that were still deferred. The responses to deferred entries are always lost. A
-//! request therefore waits for its group to load before it is proposed ([`KvMachine::load`]).
+//! The Raft engine counts a deferred entry as applied at once. This has two consequences:
+//!
+//! - A checkpoint, which writes the group's state to disk, must record the last entry that was really applied. A restart then
+//!   replays the entries that were still deferred.
+//! - The response to a deferred entry is lost. A request therefore loads its group before it is proposed ([`KvMachine::load`]).
 //!
 //! `docs/internals/store.md#idle-groups` lists the work that needs no index, and so leaves a group unloaded.
 
@@ -134,8 +144,7 @@ impl KvMachine {
 impl Inner {
     /// Runs `read` on a group under its read lock, and loads its index first if necessary.
     ///
-    /// An unknown group appears empty. No [`Slot`] (a group's in-memory state and locks) is created for it, because clients may ask
-    /// for any id.
+    /// An unknown group appears empty. No [`Slot`] is created for it, because clients may ask for any id.
     pub(super) fn read_with_index<T>(
         &self,
         id: GroupId,
@@ -180,6 +189,7 @@ impl Inner {
             // The pin keeps the index from being unloaded again before the read.
             pin.get_or_insert_with(|| self.pin(id));
             slot.on_load_requested();
+            // Other indexes are unloaded until an index with this many keys fits.
             self.evict_indexes(slot.keys.load(Ordering::Relaxed));
             self.load_and_apply_deferred(id, &slot)?;
         }
@@ -224,8 +234,8 @@ impl Inner {
         ) {
             return Ok(());
         }
-        // `apply_deferred` writes checkpoints only if it gets this lock. The lock order puts it before `memory`, so waiting for it here
-        // could deadlock.
+        // Other threads lock `checkpoint_lock` before `memory`, so waiting for it here could deadlock. If it is taken, `apply_deferred`
+        // writes no checkpoints.
         let checkpoint_lock = slot.checkpoint_lock.try_lock();
         memory.transition(Memory::Loading);
         slot.refresh_copies(&memory);
@@ -249,8 +259,10 @@ impl Inner {
         Ok(())
     }
 
-    /// Makes a group [`Memory::Loaded`]. A group whose LSM tree has no checkpoint fails with [`KvError::BeingRestored`]: the
-    /// group's data is elsewhere, so reading it as empty would be wrong.
+    /// Makes a group [`Memory::Loaded`]. A group that the store does not know starts empty.
+    ///
+    /// A group that the store knows, but without a checkpoint, fails with [`KvError::BeingRestored`]. Its data has yet to come from
+    /// the log or a snapshot, so reading it as empty would be wrong.
     pub(super) fn load_index(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         if matches!(memory, Memory::Absent) {
             if !self.store.has(id) {
@@ -299,11 +311,11 @@ impl Inner {
         }
     }
 
-    /// Applies the deferred entries, and returns whether there were any. Afterwards new entries are no longer deferred. No client
-    /// receives the responses, so they get a memory budget of zero bytes.
+    /// Applies the deferred entries, and returns whether there were any. Afterwards new entries are no longer deferred.
     ///
-    /// If the caller holds `checkpoint_lock`, checkpoints are written between the entries. Without those checkpoints: 1. a few
-    /// small entries delete all keys; 2. their changes fill the memory; 3. the kernel kills the node, and again at each replay.
+    /// If the caller holds `checkpoint_lock`, checkpoints are written between the entries. They bound the memory: a few small entries
+    /// can delete all keys, and each deletion stays in memory until a checkpoint. The kernel could otherwise kill the node, and do so
+    /// again at each replay.
     fn apply_deferred(
         &self,
         id: GroupId,
@@ -311,6 +323,7 @@ impl Inner {
         memory: &mut Memory,
         mut checkpoint_lock: Option<MutexGuard<'_, ()>>,
     ) -> bool {
+        // After a `GroupError`, `halted` makes `apply_or_halt` refuse the remaining entries.
         let mut halted = Halted::new();
         let mut has_applied_entries = false;
         loop {
@@ -336,6 +349,7 @@ impl Inner {
                     tracing::warn!(group = %id, %error, "a checkpoint has failed");
                     checkpoint_lock = None;
                 }
+                // No client receives the response, so its memory budget is 0 bytes. The inner error is the group's, the outer the store's.
                 let failure = match self.apply_or_halt(id, memory, &entry, &mut 0, &mut halted) {
                     Ok(Ok(_)) => continue,
                     Ok(Err(error)) => error,
@@ -349,6 +363,10 @@ impl Inner {
 
     /// Locks a group's memory for applying a batch of its entries. If that would block other groups for too long, defers the
     /// entries and returns `None`.
+    ///
+    /// 1. While a load is pending, the batch is deferred. If the deferred entries exceed their budget, this thread waits instead.
+    /// 2. A batch that needs no load gets the lock.
+    /// 3. A small group is loaded on this thread. A large group is queued for a loader thread, and the batch is deferred.
     pub(super) fn lock_or_defer<'a>(
         &self,
         id: GroupId,
@@ -359,8 +377,8 @@ impl Inner {
         loop {
             {
                 let mut deferred = slot.deferred.lock();
-                // A pending load may end soon, so the first batch waits once for the lock before it is deferred. Later batches queue
-                // behind it at once.
+                // A pending load may end soon, so a batch first waits once for the lock. It skips that wait if earlier entries are
+                // deferred already.
                 let should_defer =
                     deferred.is_load_pending() && (has_waited || deferred.has_entries());
                 if should_defer && deferred.bytes < self.budget.deferred {

@@ -120,8 +120,9 @@ impl KvMachine {
     }
 }
 
+// A `Writer` is the context for applying one log entry to a group.
 impl Writer<'_> {
-    /// Applies a rename. It is refused if the group has a fence, or if the current name differs from the request's `replaces` field.
+    /// Applies a rename from the name `replaces` to `name`. It is refused if the group has a fence, or if its name is not `replaces`.
     pub(super) fn rename(&mut self, request: GroupName) -> Result<Response, Refusal> {
         let GroupName { name, replaces } = request;
         if name == self.group.name {

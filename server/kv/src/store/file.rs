@@ -58,13 +58,13 @@ impl ListedFile {
         let Some((before_trailer, trailer)) = tail.split_last_chunk::<TRAILER_BYTES>() else {
             return Ok(false);
         };
-        // The first 6 bytes of the trailer identify the format.
+        // The first 6 bytes of the trailer identify the format. Each `take` consumes one of the fields that follow.
         let fields = &mut &trailer[6..];
         let checksum = u128::from_le_bytes(take(fields)?);
-        // The trailer has the offset of the table of contents in the file. `offset` is its position in `tail`.
-        let offset = u64::from_le_bytes(take(fields)?).checked_sub(tail_start);
+        // The trailer has the offset of the table of contents from the start of the file.
+        let offset_in_tail = u64::from_le_bytes(take(fields)?).checked_sub(tail_start);
         let contents =
-            offset.and_then(|offset| before_trailer.get(usize::try_from(offset).ok()?..));
+            offset_in_tail.and_then(|offset| before_trailer.get(usize::try_from(offset).ok()?..));
         Ok(contents.map(xxh3_128) == Some(checksum))
     }
 

@@ -33,7 +33,8 @@ const MAX_OPERATOR_REQUEST_BYTES: usize = (4 << 20) + PREFIX_BYTES;
 /// The size limit for all other audited calls. It is small because the audit decodes each request, and unknown fields then take 100
 /// times their size in memory.
 const MAX_OTHER_REQUEST_BYTES: usize = 1 << 10;
-/// The period of the rate limit for a group's audited calls. Each call holds one of the group's permits for this long.
+/// The period of the rate limit for a group's audited calls. Each group has a fixed number of permits, and each call holds one for
+/// this long.
 const AUDIT_RATE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Refuses a request that arrived on a port dedicated to one group. Such a port serves only etcd's API.
@@ -66,12 +67,12 @@ async fn authorize(
         check_node_port(head.extensions())?;
     }
     if let Some(role) = method.role() {
-        // An etcd member derives the client's role from the users of its group (`node_auth_group`). The check therefore normally
-        // waits until the replica has caught up after its start. Reads, exports by a certified `root`, and the recovery of a
-        // leaderless group skip that wait, so that they also work without a quorum.
+        // An etcd member derives the client's role from the users of its group (`node_auth_group`). Those users are replicated state,
+        // so the check normally waits until the replica has caught up after its start. Three kinds of call skip that wait, because
+        // they must work without a quorum: reads, exports with a certificate for `root`, and the recovery of a leaderless group.
         let skips_catch_up = |group| {
             role == Role::Read
-                // A client whose certificate names `root` stays root under any access rules.
+                // No entry that is still unapplied can take the rights of `root` from such a certificate.
                 || (method.is_export() && gate.is_certified_root(head))
                 || (method.is_recovery() && !gate.backend().has_leader(group))
         };
@@ -87,6 +88,7 @@ async fn authorize(
         }
         return gate.check_role(head.extensions(), role);
     }
+    // Case 3: the permit is released only after the period, however soon the call ends.
     let group = gate.admit(head, Need::Root).await?;
     let permit = gate
         .admission
@@ -135,6 +137,7 @@ pub(crate) async fn guard(
     };
     let (client, from) = caller(extensions);
     let mut audit = Audit {
+        // The path is `/SERVICE/METHOD`.
         call: methods::split(uri.path()).unwrap_or_default().1.to_owned(),
         client,
         from,

@@ -1,8 +1,10 @@
 //! Reads the configuration file, which is JSON or TOML. It has a field for each flag, spelt `data-dir`, `data_dir` or `dataDir`.
 //!
-//! The proto3 JSON form of the protobuf message `MultiRaftConfig` is also a valid file. That message's five fields have the names of
-//! flags. A field that is spelt as in the message, in snake case or camel case, follows the rules of proto3. The number 0 then means
-//! that the field is not set.
+//! A value normally has the syntax of its flag. Five fields are an exception, because the proto3 JSON form of the protobuf message
+//! `MultiRaftConfig` must also be a valid file: `heartbeat_period`, `election_timeout`, `snapshot_entry_threshold`,
+//! `compaction_retain_entries` and `data_dir`. In snake case or camel case, these fields follow the rules of proto3 JSON.
+//!
+//! For example, `snapshot_entry_threshold = 0` leaves the flag unset, as in proto3. `snapshot-entry-threshold = 0` passes 0 to the flag.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -35,11 +37,12 @@ pub(super) fn read<'a>(
     let normalise = |name: &str| name.replace(['-', '_'], "").to_ascii_lowercase();
     let mut values_by_flag = BTreeMap::new();
     for (field, value) in parse_object(path, &text)? {
-        let (path, wanted) = (path.to_owned(), normalise(&field));
+        let (path, normalised_field) = (path.to_owned(), normalise(&field));
         let mut named_flags = flags
             .iter()
             .filter_map(|flag| Some((flag.get_long()?, *flag)));
-        let Some((flag_name, flag)) = named_flags.find(|(name, _)| normalise(name) == wanted)
+        let Some((flag_name, flag)) =
+            named_flags.find(|(name, _)| normalise(name) == normalised_field)
         else {
             return Err(ConfigError::UnknownField { path, field });
         };
@@ -47,13 +50,14 @@ pub(super) fn read<'a>(
         let proto_field = message
             .get_field_by_json_name(&field)
             .or_else(|| message.get_field_by_name(&field));
-        // A duration is exempt from those rules if its flag accepts the value, because the flag's syntax allows more than proto3 JSON.
+        // A duration such as "100ms" is valid for its flag, but not in proto3 JSON. The flag's syntax therefore takes precedence.
         // Durations are the only fields of `MultiRaftConfig` with a message type.
         let is_duration = proto_field
             .as_ref()
             .is_some_and(|it| it.kind().as_message().is_some());
         let is_flag_syntax = scalar_text(value.clone()).is_some_and(|word| accepts(flag, &word));
-        let proto_field = proto_field.filter(|_| !(is_duration && is_flag_syntax));
+        let is_flag_duration = is_duration && is_flag_syntax;
+        let proto_field = proto_field.filter(|_| !is_flag_duration);
         // `values` is `None` if the field has an object, or a list with an item that is not a scalar.
         let values = match (proto_field, value) {
             (_, Value::Null) => continue,

@@ -5,7 +5,17 @@
 //! Two sizes are inputs. The *system limit* is the memory of the machine or cgroup. The *total* is `--memory`, which defaults to half
 //! of the system limit.
 //!
-//! Responses (`answer` in flag and field names) share a *main budget*. A single response that is too large for it uses a second
+//! The state machine gets half of the total. Three *buffers* have their own flags, and a default size of at most 256 MiB:
+//!
+//! | Buffer | Flag | Default with `--memory` | Default without `--memory` |
+//! |---|---|---|---|
+//! | Responses | `--answer-memory` | 1/8 of the total | 1/3 of the unused memory |
+//! | Requests | `--request-memory` | 1/16 of the total | 1/6 of the unused memory |
+//! | Proposals | `--queue-size` | 1/16 of the total | 1/6 of the unused memory |
+//!
+//! The *unused memory* is the system limit, less `BASE_BYTES` and the indexes.
+//!
+//! The buffer for responses is their *main budget*, of which one response may take three quarters. A larger response uses a second
 //! budget, `large_response`.
 
 use super::{ClientLimits, NodeSettings};
@@ -43,7 +53,7 @@ pub(crate) struct MemoryShares {
     pub clients: ClientLimits,
     /// The size limit for one response that exceeds the main budget.
     pub large_response: usize,
-    /// The bytes that a large response also reserves in the main budget. It is 0 if the memory suffices for both budgets.
+    /// The part of the main budget that stays blocked while a large response exists. It is 0 if the memory suffices for both budgets.
     pub large_deposit: usize,
 }
 
@@ -73,7 +83,8 @@ impl MemoryShares {
             None => unused / 3,
         };
         let is_given = |flag| settings.given_budgets.contains(&flag);
-        // A buffer whose flag was not set gets its share of the memory, up to its default size.
+        // A buffer gets `share`, within its bounds, if it still has the default size and its flag was not set. Otherwise it keeps the
+        // `configured` size.
         let buffer_size = |flag, configured: u64, share: u64| match configured {
             DEFAULT_BUFFER_BYTES if !is_given(flag) => {
                 to_usize(share.clamp(MIN_BUFFER_BYTES, configured))
@@ -86,16 +97,17 @@ impl MemoryShares {
         } else {
             limits.calls
         };
-        // Up to a total of 2 GiB, the other budgets leave slightly less than an eighth of it unassigned: the spare memory.
-        let spare = total / 8 - (4 << 20);
-        // One response may take three quarters of the main budget anyway, so the spare memory helps only if it is larger than that.
-        let can_use_spare = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
-            && spare > DEFAULT_BUFFER_BYTES * 3 / 4;
+        // The part of the total that no other budget takes. For example, the budgets leave 252 MiB of a total of 2 GiB. They leave more
+        // than this estimate of a larger total.
+        let unassigned = total / 8 - (4 << 20);
+        // The unassigned memory helps only if it exceeds the 192 MiB that one response may take of a main budget of the default size.
+        let can_use_unassigned = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
+            && unassigned > DEFAULT_BUFFER_BYTES * 3 / 4;
         let answer_bytes = buffer_size("answer-memory", limits.answer_bytes as u64, response_share);
         // The budget for a large response has three cases:
-        // 1. The main budget was reduced to fit the system limit. One large response may still reach its default size limit, as far as
-        //    the memory allows. That response also reserves half of the main budget, because the memory does not suffice for both.
-        // 2. The main budget has its default size, and the spare memory helps. A large response gets the spare memory.
+        // 1. The main budget was reduced to fit the system limit. One large response may still take up to 192 MiB, as far as the memory
+        //    allows. That response also blocks half of the main budget, because the memory does not suffice for both.
+        // 2. The total is large enough for `can_use_unassigned`. A large response gets the unassigned memory.
         // 3. In all other cases there is no such budget.
         let is_main_budget_reduced =
             settings.memory.is_none() && answer_bytes < limits.answer_bytes;
@@ -109,8 +121,8 @@ impl MemoryShares {
                 to_usize(default_limit.min(free_for_range / 5 * 2)),
                 answer_bytes / 2,
             )
-        } else if can_use_spare {
-            (to_usize(spare.min(MAX_RESPONSE_BYTES)), 0)
+        } else if can_use_unassigned {
+            (to_usize(unassigned.min(MAX_RESPONSE_BYTES)), 0)
         } else {
             (0, 0)
         };

@@ -8,11 +8,11 @@
 //! Both kinds of client pass through the node's gRPC services, which check their roles and audit their calls.
 //! Reports are gathered only on demand. Any number of viewers causes at most one round of reports a second.
 //!
-//! A cluster may have a directory: a group that stores a record of each group and of each enrolled (registered) node. The console
-//! then also uses those records. A node that does not respond is *silent*, and its field `silence` has the reason. A *retired*
-//! node has been removed from the cluster for good. A *tenant* is the set of clients of one group.
+//! The console sends each peer an *inquiry*: a request to its Raft port. The peer's `Reporter` responds with a `Report`. A node that
+//! does not respond is *silent*, and its field `silence` has the reason. `Console::current_view` runs one such round.
 //!
-//! An *inquiry* is a request to a peer's Raft port. The peer's `Reporter` serves it, and responds with a `Report`.
+//! A cluster may have a *directory*: a group that stores a record of each group and of each enrolled (registered) node. The console
+//! then also uses the *catalog*, which is this node's copy of those records. A *retired* node has been removed from the cluster for good.
 
 mod diagnosis;
 mod directory;
@@ -58,8 +58,8 @@ use crate::groups::NodeParts;
 
 /// How long an overview is cached.
 const CACHE_TIME: Duration = Duration::from_secs(1);
-/// How long conflicts (diverged histories and duplicate names) are cached. The search is expensive, because it needs the membership
-/// and the name of every replica.
+/// How long conflicts are cached. A *conflict* is a group whose replicas have diverged histories, or a name that several groups have.
+/// The search is expensive, because it needs the membership and the name of every replica.
 const CONFLICTS_CACHE_TIME: Duration = Duration::from_secs(5);
 /// How long a node may take for a report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,6 +96,7 @@ struct CachedOverview {
 struct View {
     overview: OverviewResponse,
     directory: Option<Directory>,
+    /// The resource usage of each *tenant*, which is the set of clients of one group.
     tenants: Arc<Table>,
 }
 
@@ -149,18 +150,18 @@ impl Console {
         let view = self.current_view().await;
         let (nodes, directory) = (&mut view.overview.nodes.clone(), view.directory.as_ref());
         // The directory's record resolves a name to an id. Without a record, each node resolves the name itself.
-        let recorded =
+        let group_record =
             directory.and_then(|directory| directory.catalog.find(&named.to_string()).ok());
         let group_selector =
-            recorded.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
+            group_record.map_or_else(|| named.to_string(), |record| record.group_id.to_string());
         let mut replicas = self.gather_replicas(nodes, group_selector).await;
-        let found = replicas
+        let found_id = replicas
             .iter()
             .find_map(|replica| Some(replica.status.as_ref()?.group_id));
-        let id = found.ok_or_else(|| {
+        let id = found_id.ok_or_else(|| {
             Status::not_found(format!("no node that answers has the group {named}"))
         })?;
-        if matches!(named, GroupRef::Name(_)) && recorded.is_none() {
+        if matches!(named, GroupRef::Name(_)) && group_record.is_none() {
             // Ask again by id, because a replica that has no data yet does not know its group's name.
             replicas = self.gather_replicas(nodes, id.to_string()).await;
         }
@@ -332,6 +333,7 @@ impl Console {
                 directory.survey = survey;
             }
             let own_id = self.node().about.node.get();
+            // The table of tenants has its own lifetime, so it may be reused from the previous view.
             let mut tenants = Arc::clone(&cached.view.tenants);
             if !tenants.is_fresh() {
                 tenants = Table::merge(
@@ -378,7 +380,7 @@ impl Console {
     /// the request.
     ///
     /// With a directory, only diverged histories of existing groups are returned. The directory assigns the names, and reports
-    /// their conflicts itself.
+    /// duplicate names itself.
     async fn find_conflicts(&self, nodes: &[Node], directory: Option<&Directory>) -> Vec<Conflict> {
         let responding = nodes.iter().filter(|node| node.silence.is_empty());
         let requests = responding.map(|node| {
@@ -398,7 +400,7 @@ impl Console {
         conflicts
     }
 
-    /// Returns a problem for each retired node (one that was removed from the cluster) that responds and still has replicas.
+    /// Returns a problem for each retired node that responds and still has replicas.
     /// A retired node is not contacted if another node has taken over its address.
     async fn diagnose_retired_nodes(&self, directory: Option<&Directory>) -> Vec<Problem> {
         let nodes = directory
@@ -426,7 +428,8 @@ impl Console {
         problems
     }
 
-    /// Replaces the overview's first problem that concerns a group, which is the worst one, with that group's detailed diagnosis.
+    /// Replaces the overview's worst problem of a group with that group's detailed diagnosis. The problems are sorted worst first, and
+    /// the `group_id` 0 marks a problem that concerns no single group.
     async fn explain_worst_group(
         &self,
         overview: &mut OverviewResponse,
@@ -443,11 +446,11 @@ impl Console {
         let replicas = self
             .gather_replicas(nodes, worst.group_id.to_string())
             .await;
-        let mut found = diagnosis::of_group(&replicas, nodes, directory).into_iter();
-        if let Some(same) = found
+        let mut group_problems = diagnosis::of_group(&replicas, nodes, directory).into_iter();
+        if let Some(detailed) = group_problems
             .find(|problem| (problem.group_id, problem.health) == (worst.group_id, worst.health))
         {
-            *worst = same;
+            *worst = detailed;
         }
     }
 

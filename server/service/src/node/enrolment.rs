@@ -1,7 +1,10 @@
 //! Gives a starting node its id, and registers ("enrols") it in the cluster. `Node::assemble` calls these steps.
 //!
 //! The cluster's *directory* is the Raft group that stores a record for each node and group. Each node keeps a local copy of those
-//! records. Enrolment ties a node id to the random id (incarnation) of one log, so that a wiped disk cannot reuse the node id.
+//! records.
+//!
+//! Each node's Raft log gets a random number when it is created: its *incarnation*. Enrolment stores that number in the node's record,
+//! so that a node with a wiped disk cannot reuse its node id.
 //!
 //! A node can be started with a *seat* instead of an id. A seat is a machine's fixed number, and the directory assigns the machine
 //! a new node id whenever its disk is replaced.
@@ -22,8 +25,8 @@ use crate::cluster::joining::{id_for_seat, is_final};
 use crate::config::{Config, Identity, NodeSettings};
 use crate::groups::records::{FILE, LocalRecords};
 
-/// How long a node with a seat and an empty disk waits for its id. The limit also applies to the retries of an enrolment that is
-/// refused because the id seems to be in use.
+/// How long a node with a seat and an empty disk waits for its id. Also, how long a node retries an enrolment that is refused because
+/// its id seems to be in use.
 pub(super) const ID_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How long a starting node waits for its enrolment, or for a current copy of the records. After a timeout, it serves anyway.
@@ -41,16 +44,18 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
         Identity::Seat(seat) => (&settings.config, seat),
     };
     let stored = stored_identity(&config.log_dir())?;
-    // Seat 3 owns the ids 3, 3 + `SEAT_STRIDE`, and so on.
+    // Seat 3 owns the ids 3, 10003, 20003 and so on, in steps of `SEAT_STRIDE`.
     if let Some(stored) = stored.filter(|stored| stored.node.get() % SEAT_STRIDE == seat.get()) {
         Ok(stored.node)
     } else if stored.is_none() && !settings.join.is_empty() {
-        // The node has no id yet, so this connection uses the seat as its id, and a placeholder as its incarnation.
+        // The disk is empty, so the node asks the nodes of `--join` for an id. On that connection, the seat stands in for the node id,
+        // and `u64::MAX` for the incarnation.
         let transport_config = multiraft_transport::Config {
             authentication: authentication(&config.peers)?,
             port: config.raft_port,
             ..multiraft_transport::Config::new(config.cluster_id, seat, u64::MAX)
         };
+        // With `--wait-for-cluster`, the wait has no time limit.
         if settings.waits_for_cluster {
             return waiting::wait_for_id(settings, &transport_config).await;
         }
@@ -74,7 +79,7 @@ pub(super) async fn node_id(settings: &NodeSettings) -> Result<NodeId, NodeError
     }
 }
 
-/// Opens the local copy of the records. Fails if they tie this node's id to another log.
+/// Opens the local copy of the records. Fails if they list this node's id with the incarnation of another log.
 pub(super) fn open_records(config: &Config, log: &LogDb) -> Result<Arc<LocalRecords>, NodeError> {
     let path = config.data_dir.join(FILE);
     let records = LocalRecords::open(&config.data_dir).map_err(|error| {
@@ -110,7 +115,8 @@ pub(super) async fn enrol_and_sync(
         let files = SeatFiles {
             data_dir: &settings.config.data_dir,
         };
-        // While it waited for its id, this node may have accepted an operator's order to create the cluster. It now does so.
+        // An operator can end the wait of `--wait-for-cluster` with an order to create the cluster on this node. That order was
+        // then saved in a file, and is carried out here.
         if let Some(request) = files.accepted_order()? {
             agent
                 .create_single_node_directory(&request)
@@ -120,6 +126,7 @@ pub(super) async fn enrol_and_sync(
         files.clear()?;
     }
     let started_at = Instant::now();
+    // `is_joining` is true while a node with `--join` is not enrolled.
     while agent.is_joining() && !has_groups {
         match timeout(START_TIMEOUT, agent.try_to_join()).await {
             // `Aborted` means that the id seems to be in use. Peers may still count this node's previous process as connected.

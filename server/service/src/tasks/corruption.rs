@@ -30,7 +30,7 @@ use tokio::time::MissedTickBehavior;
 use crate::groups::backend::Backend;
 use crate::groups::gate::Gate;
 
-/// The number of phases in a period. A group's id selects one, which spreads the entries of many groups evenly.
+/// The number of phases in a period.
 const PHASES: u32 = 20;
 /// The shortest phase, whatever the period.
 const MIN_PHASE: Duration = Duration::from_millis(10);
@@ -88,11 +88,13 @@ impl<B: Backend> Checker<B> {
         if applied.check.begun_by == 0 {
             self.missed.remove(&group);
         }
-        // `note` records the check. It returns a range of revisions only in a comparison that an earlier release has begun. Such a
-        // comparison uses hashes of that range instead of digests, so this member computes its hash, and records it with `found`.
+        // `note` records the check, and normally returns `None`. An earlier release compares the hashes of a range of revisions instead
+        // of digests. For such a comparison, `note` returns the range, and `found` records this member's hash of it.
         if let Some(revisions) = self.comparisons.note(&applied) {
-            // `ask` runs the query on a thread that may block.
-            let hashed = self.gate.ask(group, move |m| m.hash_of(group, revisions));
+            // `ask` runs the closure with the state machine, on a thread that may block.
+            let hashed = self
+                .gate
+                .ask(group, move |machine| machine.hash_of(group, revisions));
             match hashed.await {
                 Ok(Some(hash)) => self.comparisons.found(group, hash),
                 Ok(None) => return, // the range was compacted meanwhile
@@ -197,7 +199,9 @@ impl<B: Backend> Checker<B> {
         if !self.gate.backend().machine().has_alarm(group) {
             return Some(BTreeSet::new());
         }
-        let alarmed = self.gate.ask(group, move |m| m.corrupt_members(group));
+        let alarmed = self
+            .gate
+            .ask(group, move |machine| machine.corrupt_members(group));
         alarmed.await.ok()
     }
 

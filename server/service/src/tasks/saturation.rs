@@ -19,7 +19,7 @@ const SATURATED: f64 = 0.8;
 /// programs cause the load, and throttling this node would not help.
 const MIN_OWN_UTILISATION: f64 = 0.1;
 /// The disk counts as fully used when the Raft log spends this fraction of the time on large writes. The fraction is below 1, because
-/// the key-value store writes the same bytes again.
+/// the key-value store writes the same bytes again, to its own files.
 const LOG_TIME_AT_FULL_LOAD: f64 = 0.5;
 /// The maximum age of the previous sample. An older one says nothing about the current load.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
@@ -29,8 +29,8 @@ struct Sample {
     at: Instant,
     /// The CPU time of this process.
     process_time: Duration,
-    /// The busy time and the total time of each resource that other programs use too: the machine's processors (in ticks), and each
-    /// cgroup's CPU quota (in periods).
+    /// The busy time and the total time of each resource that other programs use too: the machine's processors (in clock ticks), and
+    /// each cgroup's CPU quota (in the kernel's scheduling periods).
     system_times: Vec<(u64, u64)>,
     /// The busy time of each shard.
     shard_times: Vec<Duration>,

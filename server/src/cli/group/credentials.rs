@@ -173,8 +173,8 @@ pub(super) async fn credentials(args: CredentialsArgs) -> Result<(), Failure> {
         on_warnings: print_warnings,
     };
     let (mut files, mut messages) = (Vec::new(), Vec::new());
-    // `Request::run` signs the certificate, calls `stage` to prepare the output, changes the cluster, and then calls `publish` to
-    // deliver that output.
+    // `Request::run` signs the certificate, and calls `stage` to prepare the output. It then updates the group's record in the
+    // directory, and calls `publish` to deliver the output.
     let stage = |group: &GroupRecord, signed| stage_output(group, signed, urls, &args);
     let publish = |output: Staged, group: &GroupRecord, generation| {
         let (title, report) = (group_title(group), output.report());

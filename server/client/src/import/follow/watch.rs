@@ -56,8 +56,8 @@ impl Watch {
     }
 }
 
-/// Sends the changes from the revision `next` on to `sender`, and advances `next`. Each response clears `has_warned`, so that the
-/// caller warns once per outage.
+/// Opens one watch, and passes its responses to `sender`. `next` is the first revision that is still needed, and advances with the
+/// events. Each response clears `has_warned`, so that the caller warns once per outage.
 ///
 /// Returns an error if the watch breaks and should be reopened, and `Ok` if it has ended for good.
 async fn forward_changes(
@@ -66,9 +66,10 @@ async fn forward_changes(
     has_warned: &mut bool,
     sender: &mpsc::Sender<Result<Changes, Error>>,
 ) -> Result<(), Error> {
+    // `link` is a connection to one etcd member. Its `fail_over` methods build an error, and select another member for the retry.
     let link = source.connect().await?;
     // Start one revision early, so that the watch also fails if etcd has compacted exactly at `next`. Older versions (before
-    // 3.4.34 and 3.5.16) would otherwise silently omit the deletions of that revision.
+    // 3.4.34 and 3.5.16) would otherwise silently omit the deletions of that revision. The replay skips the repeated revision.
     let mut stream = link.watch((*next - 1).max(1)).await?;
     loop {
         let response = stream.next().await;

@@ -1,16 +1,18 @@
 //! Decides whether a group's quorum has disk space for new data. The node's periodic health evaluation (`Health::step`) calls it.
 //!
 //! A node's *reserve* is the disk space that it keeps for deletions. In this module, a node is *full* when it has at most the reserve
-//! left, and so refuses puts. A group *needs a full voter* if its working voters have no quorum without the full ones. Such a group
-//! must refuse puts on all members. Otherwise: 1. the leader has more free space than a follower that the quorum needs; 2. puts use up
-//! that follower's reserve; 3. no deletion can commit any more.
+//! left. A full node refuses the puts of its own clients, but still appends the entries that leaders send.
+//!
+//! A group *needs a full voter* if each quorum of its working voters includes a full node. For example, voter 1 is down, voter 2 is
+//! full, and voter 3 leads. Such a group must refuse puts on all members. Otherwise the leader's puts would use up the reserve of
+//! voter 2, and no deletion could commit any more.
 //!
 //! Nodes therefore send their peers a *notice* with two facts:
 //! - Whether the sender is full.
 //! - Which of the groups that the sender leads need a full voter. Only a leader knows which voters acknowledge entries.
 //!
-//! Groups that have a quorum without the full node keep accepting puts, which would use up its reserve too. If any group needs
-//! the full node, that node therefore *declines* the other groups: it rejects their entries.
+//! A group that has a quorum without the full node keeps accepting puts, and their entries use that node's reserve too. The full node
+//! can therefore *decline* such a group: it rejects the group's entries, to save the reserve for the groups that need a full voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -115,8 +117,10 @@ impl FullDisks {
         self.sending.remove(&peer);
     }
 
-    /// Fills in `verdicts`, the conclusions of the health checks, and sends this node's notice. `led_groups` has the replication
-    /// progress of all groups that this node leads, or is `None` if that progress was not read in this step.
+    /// Adds the conclusions about full disks to `verdicts`, and adds the notices and other work for the node to `actions`.
+    ///
+    /// `led_groups` describes all groups that this node leads, with their followers. It is `None` if they were not read in this step.
+    /// `progress` tells which of those followers are stalled.
     pub fn step(
         &mut self,
         context: StepContext,
@@ -185,8 +189,8 @@ impl FullDisks {
         );
 
         let (needing_reserve, mut declined) = self.partition_by_need(context, verdicts);
-        // Groups are declined only if another group needs the reserve, and half of that reserve is already used. The variants of
-        // `FreeSpace` are ordered from most space to least.
+        // `declined` starts with all groups that do not need the reserve. They are declined only if another group needs it, and half
+        // of it is already used. The variants of `FreeSpace` are ordered from most space to least, so `>=` means "at most this space".
         let is_half_of_reserve_used = context.observed.disk.free_space >= FreeSpace::FewDeletions;
         if needing_reserve.is_empty() || !is_half_of_reserve_used {
             declined.clear();
@@ -227,8 +231,10 @@ impl FullDisks {
         }
         let lookups = context.observed.lookups;
         let needs_reserve = |group: &GroupId| {
-            let replica = || Some((lookups.members(*group)?, lookups.replica(*group).leader));
-            self.own_notice.groups.contains(group) || verdicts.needs_full_voter(*group, replica)
+            let members_and_leader =
+                || Some((lookups.members(*group)?, lookups.replica(*group).leader));
+            self.own_notice.groups.contains(group)
+                || verdicts.needs_full_voter(*group, members_and_leader)
         };
         // The directory (the cluster's metadata group) may always use the reserve, so it is never declined.
         let user_groups = lookups

@@ -111,6 +111,7 @@ enum MetricsScope {
 /// a client must either be authenticated or select the group.
 fn metrics_scope<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<MetricsScope, Status> {
     let (metadata, extensions) = (metadata_from_query(request)?, request.extensions());
+    // `named` returns the group that the port, the query or the host name selects.
     let is_selected = gate
         .named(&metadata, extensions)
         .is_ok_and(|group_ref| group_ref.is_some());
@@ -284,7 +285,7 @@ pub(super) fn check_node<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
 
 /// Checks for a disk that hangs (`Stuck`), which a read of an idle group would not detect.
 ///
-/// With such a disk, an etcd member always fails. A host of many groups fails only if `check_node` also fails. A full disk does not
+/// With such a disk, the check always fails on an etcd member. On a host of many groups, `check_node` decides. A full disk does not
 /// count here: it is reported as an alarm, as in etcd.
 fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     let stuck = NodeCondition::Stuck;
@@ -297,7 +298,7 @@ fn check_not_stuck<B: Backend>(gate: &Gate<B>) -> Result<(), Status> {
     }
 }
 
-/// Returns the group that the query, the port or the host name selects.
+/// Returns the group that the query, the port or the host name selects, or else the default group.
 fn group_of<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<GroupId, Status> {
     gate.group_of_page(&metadata_from_query(request)?, request.extensions())
 }

@@ -1,8 +1,10 @@
 //! Finds the first matching change for each unsynced watcher, which is a watcher that starts at a past revision.
 //!
-//! Each such watcher registers a [`Wait`] for its key range. All waits share one scan of the history. When the scan finds a match,
-//! the wait ends: it moves to the [`Inbox`] of the watcher's session (the task that serves its stream), which sends the events.
-//! The group's dispatcher task reads the history, and passes the changed keys to this module.
+//! 1. The watcher's *session* (the task that serves its stream) registers a [`Wait`]: a request to be woken at the first change in
+//!    the watcher's key range.
+//! 2. The group's dispatcher task reads a chunk of the history at the revision that `next_scan` returns. It passes the changed keys
+//!    to `scan`, so all waits in that chunk share one read.
+//! 3. A wait with a matching change *ends*: it moves to its session's [`Inbox`]. The session then reads the events and sends them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -18,7 +20,8 @@ type Entry = (KeyRange, Wait, Arc<Inbox>);
 /// The waits of a group's unsynced watchers.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
-    /// The waits, keyed by `(next, serial)`. A wait's `next` is the first revision that still has to be scanned for it.
+    /// The waits, keyed by `(next, serial)`. `next` is the first revision that is not yet scanned for the wait, and `serial` is
+    /// the wait's unique id.
     waits: BTreeMap<(i64, u64), Entry>,
     /// The `next` revision of each wait in `waits`.
     next_by_serial: HashMap<u64, i64>,
@@ -66,11 +69,14 @@ impl Unsynced {
         }
     }
 
-    /// Scans the revisions `from..until`, whose changed keys are listed in `changed`. Each wait whose `next` revision is in that range
-    /// takes part. Returns the number of those waits.
+    /// Scans the revisions `from..until`. `changed` lists their changes in order, as `(revision, key)`. `dispatcher_position` is the
+    /// last revision that the dispatcher has processed for the up-to-date watchers.
     ///
-    /// A wait ends at its first match. A wait also ends when it has caught up, which means that the scan has passed
-    /// `dispatcher_position`: the last revision that was matched for the up-to-date watchers. Any other wait continues at `until`.
+    /// Each wait whose `next` revision is in `from..until` takes part, and the number of those waits is returned:
+    ///
+    /// - A wait with a matching change ends at its first match.
+    /// - A wait without a match also ends if the scan includes `dispatcher_position` or lies after it. Its watcher has caught up.
+    /// - Any other wait stays, and continues at `until`.
     pub fn scan(
         &mut self,
         from: i64,
@@ -78,13 +84,14 @@ impl Unsynced {
         until: i64,
         dispatcher_position: i64,
     ) -> usize {
+        // An `Index` finds waits by key. Its `wake` methods end the waits and remove them.
         let (mut participating, mut count) = (Index::default(), 0);
         let keys = changed.iter().map(|(revision, key)| (*revision, Some(key)));
         // Each wait joins `participating` when the loop reaches its revision, so that it matches no earlier change. The final item has
         // no key, and only adds the waits that start after the last change.
         for (revision, key) in keys.chain([(until - 1, None)]) {
             while let Some((range, wait, inbox)) = self.pop(from, revision) {
-                // The read has just found this revision in the history, so it is not compacted.
+                // The dispatcher has just read the wait's `next` revision, so the session need not check that it is uncompacted.
                 participating.insert(
                     range,
                     Wait {
