@@ -1,13 +1,19 @@
 //! Finds a cluster's tenants and their groups in a backup.
 //!
-//! The directory is the Raft group that stores a record of each group. Each version of its records is uploaded twice, so one
-//! damaged object loses no tenant.
+//! The restore commands start with `Tenants::read`, and then query the result.
+//!
+//! The *directory* is the Raft group that stores a record of each group. A *copy* is an object in the backup's bucket that holds one
+//! version of all these records. Each version is uploaded as two copies, so one damaged object loses no tenant.
 //!
 //! A tenant is one user's database, and is identified by `(directory id, tenant id)`. It gets a new group whenever its data is
-//! replaced, and the list of those groups is its *lineage*. A deleted group is later *purged*: the nodes erase its data.
+//! replaced, and the list of those groups is its *lineage*. A group is *live* until it is deleted. A deleted group is later *purged*:
+//! the nodes erase its data.
 //!
-//! A rollback of the directory's disks *drops* the records of the groups that were created since. Older copies still have them.
-//! A dropped group is *undone* if it had replaced an earlier group of its tenant, because the rollback has undone that replacement.
+//! A *rollback* resets the directory's disks to an earlier time. For example:
+//! 1. Group 5 serves a tenant. Group 8 then replaces it, and group 9 is created for a new tenant.
+//! 2. The disks are rolled back to a time at which only group 5 existed.
+//! 3. Groups 8 and 9 are *dropped*: only the copies from before the rollback have their records.
+//! 4. Group 8 is also *undone*: the rollback has undone the replacement, and the tenant's group is 5 again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -33,10 +39,11 @@ pub fn is_served(group: &GroupRecord) -> bool {
 
 /// The tenants of one cluster, according to its backup.
 pub struct Tenants {
+    /// The cluster's part of the bucket.
     pub archive: Archive,
     /// The nodes' periodic reports, which state up to which time each group's backup is complete.
     pub heartbeats: Heartbeats,
-    /// All copies of the records, in order.
+    /// All copies of the records, the oldest version first. A copy's `name.position` is its version.
     pub copies: Vec<Listed<RecordsName>>,
     /// The number of `copies` up to and including the newest readable one.
     usable_copy_count: usize,
@@ -54,10 +61,13 @@ impl Tenants {
     /// Reads the heartbeats and the newest readable records, and adds the groups that a rollback has dropped.
     pub fn read(archive: Archive) -> Result<Self, Error> {
         let (heartbeats, copies) = (archive.heartbeats()?, archive.list_records(None)?);
-        let ((at, newest), directory) = (archive.last_records(&copies)?, archive.directory);
+        let (newest_index, newest) = archive.last_records(&copies)?;
+        let directory = archive.directory;
         let (mut groups, mut dropped) = (Vec::new(), BTreeSet::new());
         let mut next_group_id = newest.cluster.unwrap_or_default().next_group_id;
-        for Dropped { mut group, .. } in archive.dropped_groups(&copies[..=at], &newest)? {
+        for Dropped { mut group, .. } in
+            archive.dropped_groups(&copies[..=newest_index], &newest)?
+        {
             if is_live(&group) {
                 group.set_state(State::Deleted);
             }
@@ -75,7 +85,7 @@ impl Tenants {
         {
             let lineage = by_tenant.entry(tenant_of(&group, directory)).or_default();
             // A dropped group is undone if an earlier group of its tenant has survived the rollback.
-            if is_dropped(&group) && !lineage.iter().all(is_dropped) {
+            if is_dropped(&group) && lineage.iter().any(|earlier| !is_dropped(earlier)) {
                 undone.push(group);
             } else {
                 lineage.push(group);
@@ -85,7 +95,7 @@ impl Tenants {
             archive,
             heartbeats,
             copies,
-            usable_copy_count: at + 1,
+            usable_copy_count: newest_index + 1,
             next_group_id,
             by_tenant,
             dropped,
@@ -114,10 +124,11 @@ impl Tenants {
         let newest_readable = newest_readable.ok_or(Error::NoRecords { directory })?;
         // `capped_time` is the writer's timestamp, or the bucket's if the writer's clock was ahead.
         let time = newest_readable.capped_time();
+        // A version is ordered by its generation, which rises when the directory is recovered or rolled back, and then by its revision.
         let ((generation, revision), _term) = newest_readable.name.position;
         let (last_listed_version, _term) = self.copies[self.copies.len() - 1].name.position;
-        // A claim is the part of a heartbeat that says where one group's backup ends. For the directory, that end is
-        // `(generation, 0, revision)`.
+        // A claim is the part of a heartbeat that says where one group's backup ends. A claim for the directory states the last
+        // uploaded version of the records, as the tuple `(generation, 0, revision)`. The middle field is used only by other groups.
         let claims = self.heartbeats.claims.values();
         let claims = claims.filter(|claim| is_directory(claim.group));
         let claim = claims.max_by_key(|claim| claim.end()).copied();
@@ -154,10 +165,10 @@ impl Tenants {
         Ok(found)
     }
 
-    /// Whether this cluster was active after the last heartbeat of `other`, and may therefore have taken over its tenants.
-    ///
-    /// If `other` does not appear to have stopped, this cluster must have begun after that heartbeat. The stricter rule excludes a
-    /// cluster that was restored as a test while `other` kept running.
+    /// Whether this cluster may have taken over the tenants of the cluster `other`. The rule depends on the last heartbeat of `other`:
+    /// - If its next heartbeat is overdue, `other` has stopped. This cluster must have been active after the last one.
+    /// - Otherwise this cluster must have begun after the last one. That excludes a cluster that was restored as a test while `other`
+    ///   kept running.
     pub fn has_outlived(&self, other: &Self) -> bool {
         let last_heartbeat = other.heartbeats.last().unwrap_or_default();
         let has_stopped = other
@@ -241,20 +252,21 @@ impl Tenants {
 
     /// Returns all groups that this group's tenant has had, the newest last.
     pub fn lineage<'a>(&'a self, group: &'a GroupRecord) -> &'a [GroupRecord] {
-        let known = self.of(tenant_of(group, self.archive.directory));
-        if known.is_empty() || self.undone.iter().any(|it| it.group_id == group.group_id) {
+        let lineage = self.of(tenant_of(group, self.archive.directory));
+        if lineage.is_empty() || self.undone.iter().any(|it| it.group_id == group.group_id) {
             return std::slice::from_ref(group);
         }
-        known
+        lineage
     }
 
-    /// Returns the groups in the version of the records that the copy with index `at` holds. If no copy of that version is readable,
+    /// Returns the groups in the version of the records that `self.copies[index]` holds. If no copy of that version is readable,
     /// the nearest earlier readable copy is used.
-    fn groups_in(&self, at: usize) -> Result<Vec<GroupRecord>, Error> {
-        let next_copy = self.copies.get(at + 1);
+    fn groups_in(&self, index: usize) -> Result<Vec<GroupRecord>, Error> {
+        // `last_records` searches backwards, so the slice must include the version's second copy.
+        let next_copy = self.copies.get(index + 1);
         let next_is_same_version =
-            next_copy.is_some_and(|it| it.name.position == self.copies[at].name.position);
-        let copies = &self.copies[..=at + usize::from(next_is_same_version)];
+            next_copy.is_some_and(|next| next.name.position == self.copies[index].name.position);
+        let copies = &self.copies[..=index + usize::from(next_is_same_version)];
         let (_, records) = self.archive.last_records(copies)?;
         Ok(records.groups)
     }
@@ -266,22 +278,22 @@ impl Tenants {
     /// its backup had begun by `time`.
     pub fn live_at(&self, time: Option<Time>) -> Result<Option<Vec<GroupRecord>>, Error> {
         let copies = &self.copies[..self.usable_copy_count];
-        let is_not_after_time = |end: &Time| time.is_none_or(|it| *end <= it);
+        let is_early_enough = |copy_time: &Time| time.is_none_or(|time| *copy_time <= time);
         // `dates::end_times` returns the time of each copy, corrected for wrong clocks.
-        let Some(at) = dates::end_times(copies).iter().rposition(is_not_after_time) else {
+        let Some(index) = dates::end_times(copies).iter().rposition(is_early_enough) else {
             return Ok(None);
         };
-        let mut groups = self.groups_in(at)?;
+        let mut groups = self.groups_in(index)?;
         let tenant = |group: &GroupRecord| tenant_of(group, self.archive.directory);
-        // `known_tenants` has the tenants in this copy, except for a tenant whose only group is still being created or imported.
-        // `is_backed_up` is false for such a group. It is also false for a purged group, which `!is_live` includes again.
-        let is_known = |group: &&GroupRecord| is_backed_up(group) || !is_live(group);
-        let known_tenants: BTreeSet<_> = groups.iter().filter(is_known).map(tenant).collect();
+        // A tenant whose only group is still being created or imported counts as new, so the next version may add it below.
+        let is_being_set_up = |group: &GroupRecord| is_live(group) && !is_backed_up(group);
+        let established_groups = groups.iter().filter(|group| !is_being_set_up(group));
+        let known_tenants: BTreeSet<_> = established_groups.map(tenant).collect();
         groups.retain(is_served);
         let is_later_version =
-            |other: &usize| copies[*other].name.position > copies[at].name.position;
-        let next_version_at = (at..copies.len()).find(is_later_version);
-        if let Some((time, next)) = time.zip(next_version_at) {
+            |other: &usize| copies[*other].name.position > copies[index].name.position;
+        let next_version_index = (index..copies.len()).find(is_later_version);
+        if let Some((time, next)) = time.zip(next_version_index) {
             for new in self.groups_in(next)?.into_iter().filter(is_served) {
                 if !known_tenants.contains(&tenant(&new))
                     && self.had_backup_at(new.group_id, time)?
@@ -297,12 +309,13 @@ impl Tenants {
     /// Returns the newest record that has the settings and certificate revocations of a group's tenant. A purge clears those fields,
     /// so the record of a purged tenant comes from an older copy.
     pub fn settings(&self, group: &GroupRecord) -> Result<Option<GroupRecord>, Error> {
-        let known = self.of(tenant_of(group, self.archive.directory));
-        let newest = known.last().unwrap_or(group);
+        let lineage = self.of(tenant_of(group, self.archive.directory));
+        let newest = lineage.last().unwrap_or(group);
         if newest.state() != State::Purged {
             return Ok(Some(newest.clone()));
         }
-        // The timelines are searched from the newest to the oldest. `end` is the index after the current timeline's last copy.
+        // A *timeline* is a run of copies without a rollback between them. The timelines are searched from the newest to the oldest.
+        // `end` is the index after the current timeline's last copy.
         let mut end = self.usable_copy_count;
         for timeline in timelines(&self.copies[..end]).rev() {
             let indexes = end - timeline.len()..end;
@@ -314,8 +327,8 @@ impl Tenants {
         Ok(None)
     }
 
-    /// Returns the tenant's last record before its purge. `indexes` selects the copies of one timeline, which is one history of the
-    /// directory between two rollbacks. A binary search works, because no purge is undone within one timeline.
+    /// Returns the tenant's last record before its purge. `newest` is the tenant's newest group, and `indexes` selects the copies of
+    /// one timeline. A binary search works, because a purged group stays purged within one timeline.
     fn record_before_purge(
         &self,
         newest: &GroupRecord,

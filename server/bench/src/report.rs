@@ -32,6 +32,7 @@ pub struct AppendReport {
     pub asynchronous: bool,
     /// The number of entries in one append.
     pub batch: u64,
+    /// The size of one entry's payload, in bytes.
     pub payload: u32,
     /// The number of groups to which a thread appends before it waits.
     pub depth: u32,

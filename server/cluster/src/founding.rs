@@ -1,15 +1,14 @@
 //! Builds the initial records of the cluster's directory, the Raft group that stores a record for each node and group.
 //!
-//! The node that creates ("founds") a directory is its founder. It writes the records to its local copy, starts the directory's
-//! Raft group as the only voter, and fills the log from that copy. That group is bootstrapped like any other new group, so a directory
-//! cannot be created twice under one identity.
+//! `found` builds them for a new cluster. `recover` builds them from a node's surviving copy, after the directory has lost its quorum.
+//! Each recovery raises the directory's *generation* number, and each generation is a Raft group with its own id.
 //!
-//! A directory that has lost its quorum is recovered in the same way, from a surviving copy. Each recovery raises the directory's
-//! generation number.
+//! The node that calls either function is the directory's *founder*. It then:
+//! 1. saves the records as its local copy;
+//! 2. bootstraps the directory's Raft group, with itself as the only voter;
+//! 3. fills that group's log from the copy.
 //!
-//! An operator may recover the directory in both halves of a network partition. Each founder therefore takes the new generation and
-//! the next group ids from a *lane* of its own, which its node id selects. A lane has 100,000 group ids that no other lane uses. The
-//! higher generation wins when the halves meet.
+//! A node never bootstraps a group id twice, so it cannot create the same generation twice.
 
 use std::num::NonZeroU64;
 
@@ -28,14 +27,17 @@ const DEFAULT_VOTERS: u32 = 3;
 /// The size of a block of group ids. A recovery skips at least one whole block, because the lost directory may have allocated ids that
 /// no surviving copy has.
 const IDS_PER_BLOCK: u32 = 10_000_000;
-/// The number of disjoint sets ("lanes") of generations and group ids. A founder's node id selects its lane, much as Paxos
-/// proposers use disjoint ballot numbers. Without lanes:
-/// 1. a network splits, and each half is recovered without the other;
-/// 2. both halves allocate the same ids and revisions;
-/// 3. the halves meet, and merge their conflicting records.
+/// The number of *lanes*: disjoint sets of generations and group ids, like the disjoint ballot numbers of Paxos proposers.
 ///
-/// A machine that runs with `--seat` has a fixed number (its seat), and its node id rises by 10,000 with each new disk. 97 shares no
-/// factor with 10,000, so 97 successive ids of one machine all fall into different lanes.
+/// A founder's lane is its node id modulo `LANES`. Node 3, for example, uses the generations 3, 100, 197 and so on, and its own range
+/// of about 100,000 group ids in each block.
+///
+/// Lanes matter if an operator recovers the directory in both halves of a network partition. The halves get different generations,
+/// and the higher one wins when they meet. Without lanes, both would allocate the same ids and revisions, and later merge their
+/// conflicting records.
+///
+/// The value suits a machine that runs with `--seat`, whose node id rises by 10,000 with each new disk. 97 shares no factor with
+/// 10,000, so 97 successive ids of one machine all fall into different lanes.
 const LANES: u32 = 97;
 
 /// Returns the record of the directory's own group, with the founder as its only voter.
@@ -91,7 +93,8 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
     cluster.generation += LANES - (cluster.generation + LANES - lane) % LANES;
     let last_revision = cluster.revision;
     cluster.revision += 1;
-    // `tenure` is the random id of the leadership period in which the revision was written. The new generation has had no leader yet.
+    // A *tenure* is one leader's period of leadership. The field holds the random id of the tenure that wrote the revision. The new
+    // generation has had no leader yet.
     cluster.tenure = 0;
     // Round up to a block boundary, skip one whole block of ids, and start at this lane's share of the next block.
     let block = cluster.next_group_id.div_ceil(IDS_PER_BLOCK) + 1;
@@ -105,11 +108,10 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
             node.set_wish(Wish::Active);
         }
         if lost.contains(&node.node_id) && node.wish() != Wish::Retired {
-            // An ordinary group can also lose its quorum, and be forced to continue with fewer members. Its record lists the excluded
-            // nodes as `outcasts`, which orders them to delete their replicas. The lost node is taken off these lists. Otherwise:
-            // 1. the node has rejoined the group, in a change that no surviving copy has;
-            // 2. the node returns, and finds itself still listed as an outcast;
-            // 3. it deletes a valid replica, which the group may need for its quorum.
+            // A group's `outcasts` are the nodes that must delete their replicas, because an operator has forced the group to
+            // continue without them. The lost node is taken off these lists, which may be outdated: the node may have rejoined the
+            // group in a change that no surviving copy has. If it then returned, it would delete a valid replica, which the group
+            // may need for its quorum.
             for group in &mut records.groups {
                 group.outcasts.retain(|outcast| *outcast != node.node_id);
             }
@@ -117,13 +119,13 @@ pub fn recover(mut records: Records, founder: u32, lost: &[u32]) -> Records {
         }
     }
     for group in &mut records.groups {
-        // A deleted group's data is kept for a day, and the value 0 restarts that countdown. The lost directory may have undeleted the
-        // group in a change that no survivor knows of, so the operator needs the time to undelete it again.
+        // A deleted group's data is purged (erased) after a day, and the value 0 restarts that countdown. The lost directory may have
+        // undeleted the group in a change that no surviving copy has, so the operator needs the time to undelete it again.
         group.purge_in_millis = 0;
         if group.group_id == former_directory {
-            // The former directory's record keeps that generation's last revision. A node that still has a copy of that generation
-            // needs it when the new records arrive: `Catalog::contradicts` compares the two copies' tenures at their last common
-            // revision, and the node refuses the records if they differ.
+            // The former generation's group ends here. Its record keeps that generation's last revision, for the nodes that still
+            // have an old copy. Such a node finds the last revision that its copy and the new records share. If different tenures
+            // wrote that revision, the histories have diverged, and the node refuses the new records (`Catalog::contradicts`).
             group.set_state(State::Purged);
             group.revision = group.revision.max(last_revision);
         }

@@ -8,8 +8,8 @@
 //! *rows*. The *auth revision* rises with each change of a user or a role, and when authentication is disabled.
 //!
 //! A log entry names its caller, and is checked against the rules in force when it is applied, so that all replicas decide alike.
-//! If the rules have changed since the caller was identified, the request is refused and the client retries. Otherwise: 1. a user
-//! sends a put; 2. one of that user's roles is revoked; 3. the put is applied with the revoked permission.
+//! If the rules have changed since the caller was identified, the request is refused and the client retries. A put that is in
+//! flight while one of its user's roles is revoked therefore cannot use the revoked permission.
 //!
 //! Files: `change` edits users and roles; `request` checks the permissions of a request; `token` and `password` identify callers;
 //! `rows` has the stored format.

@@ -1,9 +1,12 @@
 //! Runs a planning round, which decides the replica moves to start or to undo.
 //!
 //! The nodes are divided into *cells*, and a group's replicas move within one cell. A round examines only the groups and cells that
-//! have changed. It makes a decision (a `Verdict`) for each such group, and carries out the most urgent decisions first. The number
-//! of concurrent moves at a node is limited, so a move may have to wait. Dry runs (`plan`) and reports (`blocked`) use the same
-//! verdicts.
+//! have changed. `Planner::round` takes three steps:
+//! 1. It makes a decision (a `Verdict`) for each changed group.
+//! 2. It starts the needed moves, the most urgent first. The number of concurrent moves at a node is limited, so a move may wait.
+//! 3. It moves replicas off full disks, and evens out the load, in each cell whose load has changed.
+//!
+//! Dry runs (`plan`) and reports (`blocked`) use the same verdicts.
 
 use rustc_hash::FxHashSet;
 
@@ -21,8 +24,8 @@ pub(crate) struct Round {
     /// The target nodes that a move is waiting for. Less urgent moves avoid these nodes. Otherwise small moves could keep a node
     /// busy, and a large group's move to that node would never start.
     pub reserved: Vec<u32>,
-    /// The voters of the groups whose move waits because their leader is busy with other moves. Their cells are not balanced in this
-    /// round, because balancing would compete for that leader's snapshots.
+    /// The voters of each group whose move waits because its leader is sending too many snapshots. The cells of these nodes are not
+    /// balanced in this round, because balancing could make that leader send even more.
     voters_waiting_for_leader: FxHashSet<u32>,
 }
 
@@ -84,7 +87,7 @@ impl Planner {
     /// blocked.
     pub fn plan(&self, what_if: &WhatIf) -> Plan {
         let mut planner = self.clone();
-        // The simulation treats these nodes as dead.
+        // The simulation treats these nodes as dead. A *host* is the planner's entry for a node: its description and its replicas.
         for id in &what_if.without_nodes {
             if let Some(host) = self.hosts.get(id).filter(|host| host.is_known()) {
                 let mut node = host.node.clone();
@@ -151,6 +154,7 @@ impl Planner {
             moving: Some(moving),
             ..self.groups[&id].group.clone()
         };
+        // This call also queues the group for the next round.
         self.store_and_examine(
             id,
             Some(Entry {
@@ -201,7 +205,7 @@ impl Planner {
             self.queued.insert(id);
         }
         match verdict {
-            // A group that lacks disk space was queued above, so it is not added to `blocked_groups`.
+            // `blocked_groups` is for groups that are examined again only after a change. `BlockedBySpace` was queued above instead.
             Verdict::Idle | Verdict::BlockedBySpace(_) => {}
             Verdict::WaitForLeader(_) => round
                 .voters_waiting_for_leader

@@ -1,11 +1,18 @@
 //! `group restore`: restores a tenant's data as it was at an earlier point, either as a clone or in place of its current data.
 //!
-//! The command first reads and checks all backup objects that the point needs. It then creates a group, fills it with that data,
-//! and assigns it to the tenant (a `Takeover`).
+//! A *tenant* is one key-value store as its clients see it. One Raft group at a time serves it, and its *lineage* is the list of
+//! groups that it has had. A *clone* is a new tenant with the restored data.
 //!
-//! The *directory* is the cluster's metadata group, and its id identifies the cluster. The *source* is the cluster that wrote the
-//! backup, which may be the cluster that is being restored into. A *tenant* is one key-value store as its clients see it, and its
-//! *lineage* is the list of groups that it has had. A *clone* is a new tenant with the restored data.
+//! The *source* is the cluster that wrote the backup to the bucket. The *target* is the cluster that is being restored into, and may
+//! be the same cluster. A cluster is identified by the id of its *directory*, the Raft group that holds its metadata.
+//!
+//! `restore` takes these steps:
+//! 1. It uploads the tenant's last writes, so that the restore can be undone.
+//! 2. It finds the tenant in the backup and in the target, and checks that the two match.
+//! 3. It reads and checks all backup objects that the restore point needs.
+//! 4. It chooses a first revision that the tenant's clients have not seen.
+//! 5. It creates a group, fills it with the data, and assigns it to the tenant. A `Takeover` runs this step.
+//! 6. It uploads the new group, unless that group is a clone.
 
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
@@ -61,13 +68,14 @@ pub(super) async fn all_groups(directory: &Directory) -> Result<Vec<GroupRecord>
 
 /// Returns how far a restored tenant's first key-value revision is above its last known revision.
 ///
-/// For a restore into another cluster, the gap grows with the age of the last upload. A fixed gap would allow this failure: 1. two
-/// clusters restore from one source; 2. neither knows of the other's writes; 3. the tenant's clients see the same revisions twice.
+/// For a restore into another cluster, the gap grows with the age of the last upload. Two clusters may restore from one source, and
+/// know nothing of each other's writes. With a fixed gap, both would start at one revision, and clients would see revisions twice.
 pub(super) fn revision_gap(source: &Source, directory: &Directory, choice: &Choice) -> u64 {
     if source.directory() == directory_id(directory) {
         return REVISION_GAP;
     }
-    // The bucket's timestamp of the source's last periodic report (heartbeat) is a lower bound, in case the local clock is behind.
+    // The local clock may be behind. `heartbeats.stored`, the time at which the bucket stored the source's last periodic report, is
+    // a lower bound for the current time.
     let now = Time::now().max(source.tenants.heartbeats.stored);
     REVISION_GAP + now.0.saturating_sub(choice.last_upload.0) * REVISIONS_PER_MILLISECOND
 }
@@ -102,8 +110,8 @@ pub async fn restore(
     let note = location.note;
     let (target_directory_id, existing_groups) =
         (directory_id(&directory), all_groups(&directory).await?);
-    // Find the group that the request names in this cluster. A live group is preferred, and then the group that was deleted last,
-    // which has the latest time of purge.
+    // Step 1: upload the last writes of the group that the request names in the target. A live (not deleted) group is preferred.
+    // The next choice is the group that was deleted last, which is also the last to be purged (erased from the nodes).
     let candidates = existing_groups.iter().filter(|group| match &request.group {
         GroupRef::Name(name) => group.name == *name,
         GroupRef::Id(id) => group.group_id == id.0,
@@ -112,18 +120,17 @@ pub async fn restore(
         .filter(|group| group.state() != State::Purged)
         .max_by_key(|group| (is_live(group), group.purge_at_millis))
         .cloned();
-    // Upload the tenant's last writes first, so that the restore can be undone. A restore from another cluster's backup skips the upload,
-    // and never reads the placeholder `Ok(0)`.
+    // A restore from another cluster's backup skips the upload, and never reads the placeholder `Ok(0)`.
     let upload_result = match location.directory {
         Some(other) if other != target_directory_id => Ok(0),
         Some(_) | None => upload_now(&directory, named_group.as_slice(), note).await,
     };
-    // Without `--directory`, this cluster's own backup is read if the bucket has it.
+    // Step 2: find the tenant. `--directory` selects the source. Without it, the target's own backup is read if the bucket has it.
     let source = Source::open(WHAT, location, Fallback::Prefer(target_directory_id)).await?;
     let lineage = source.lineage(&request.group)?;
     let tenant = tenant_of(&lineage[0], source.directory());
-    // The restore is refused if the name belongs to different tenants in the backup and in this cluster. A clone from another cluster
-    // is exempt, because it leaves this cluster's tenant of that name untouched.
+    // The restore is refused if the name belongs to different tenants in the backup and in the target. A clone from another cluster
+    // is exempt, because it leaves the target's tenant of that name untouched.
     let is_foreign_clone = source.directory() != target_directory_id && request.clone.is_some();
     if let Some(other) = named_group.filter(|group| {
         is_live(group) && tenant_of(group, target_directory_id) != tenant && !is_foreign_clone
@@ -137,12 +144,13 @@ pub async fn restore(
     let live_group = existing_groups
         .iter()
         .find(|group| is_live(group) && tenant_of(group, target_directory_id) == tenant);
-    // If this directory created the tenant but has no record of it, a rollback of the directory has dropped that record.
+    // A tenant's identity includes the id of the directory that created it. If that directory has no record of the tenant, its disks
+    // were rolled back to a time before the creation.
     let (creating_directory_id, _) = tenant;
     let is_missing_from_directory = creating_directory_id == target_directory_id
         && existing_groups
             .iter()
-            .all(|it| tenant_of(it, target_directory_id) != tenant);
+            .all(|group| tenant_of(group, target_directory_id) != tenant);
     if is_missing_from_directory && request.clone.is_none() {
         return Err(source.refusal(format!(
             "a rollback has dropped {} from the directory: restore it with --as, and issue new credentials",
@@ -155,7 +163,8 @@ pub async fn restore(
         is_forced: request.force,
     };
     takeover.check(&directory, &existing_groups)?;
-    // An unreachable point is an error: no earlier state of the tenant is restored in its place.
+    // Step 3: read the backup. A point that cannot be restored is an error: no earlier state is restored in its place.
+    // `choice` describes the point that was found, and `snapshot` has its data.
     let accepts_older = false;
     let fetching = source.fetch(lineage, request.point, accepts_older);
     let (choice, snapshot) = source.reading(fetching).await?;
@@ -163,10 +172,10 @@ pub async fn restore(
     if source.directory() == target_directory_id {
         check_uploaded(&request, &source, &takeover, upload_result, choice.highest)?;
     }
-    // A client certificate names its group by id, so an id that both clusters use can admit the wrong tenant.
+    // A client certificate names its group by id. If source and target both use an id, a certificate can open the wrong group.
     former_ids::warn_of_reused_ids(&source, &directory, &existing_groups);
-    // The new group's revisions start above those of its predecessors: the tenant's earlier groups, or for a clone the earlier groups
-    // with the clone's name.
+    // Step 4: the new group's revisions start above those of its predecessors. These are the tenant's earlier groups. For a clone,
+    // they are the earlier groups with the clone's name.
     let is_predecessor = |group: &&GroupRecord| match &request.clone {
         Some(name) => group.name == *name,
         None => tenant_of(group, target_directory_id) == tenant,
@@ -174,15 +183,19 @@ pub async fn restore(
     let predecessors = existing_groups.iter().chain(lineage).filter(is_predecessor);
     let highest_first_revision = predecessors.map(|group| group.first_revision).max();
     let gap = revision_gap(&source, &directory, &choice);
-    let highest = choice.highest.max(highest_first_revision.unwrap_or(0));
-    let mut import_options = takeover.options(&directory, gap, highest).await?;
-    // A clone without a predecessor keeps the snapshot's revision, so both options that raise it are turned off.
+    let highest_known_revision = choice.highest.max(highest_first_revision.unwrap_or(0));
+    let mut import_options = takeover
+        .options(&directory, gap, highest_known_revision)
+        .await?;
+    // The import raises the snapshot's revision to `least_revision`, and then adds `bump_revision`. A clone without a predecessor
+    // keeps the snapshot's revision.
     if request.clone.is_some() && highest_first_revision.is_none() {
         (import_options.bump_revision, import_options.least_revision) = (0, 0);
     }
     if request.dry_run {
         return Ok((choice, None));
     }
+    // Step 5: create the group. The target's next group id is first raised above all ids of the source.
     former_ids::skip_source_ids(&source, &directory).await?;
     note(&format!("restoring {}", choice.text()));
     // The connected node imports the data if it can take a replica. `takeover.check` has ensured that at least one node can.
@@ -196,8 +209,8 @@ pub async fn restore(
     let progress_line = || "copying the group to its nodes".to_owned();
     let mut changed = with_progress(note, progress_line, running).await?;
     let new_group = changed.groups.pop().unwrap_or_default();
-    // After a replacement, the new group is uploaded, because its first full copy marks the time from which restores use that group.
-    // Without `--force`, the replaced group is uploaded too, because its last writes make the restore undoable.
+    // Step 6: upload the new group. Later restores use that group for all points from its first upload on.
+    // Without `--force`, the replaced group is uploaded too, so that the restore can be undone without losing its last writes.
     if request.clone.is_none() {
         let groups = match takeover.target {
             Target::Live(old) if !request.force => vec![new_group.clone(), old],
@@ -240,19 +253,21 @@ fn check_uploaded(
     Ok(())
 }
 
-/// Returns what the restore creates or replaces: the tenant's live group, a new group for an absent tenant, or a clone.
+/// Returns what the restore replaces or creates. `Target::Live` is the tenant's live group, which is replaced. `Target::Absent` is
+/// the record of a group to create, for a clone or for a tenant without a live group.
 async fn takeover_target(
     request: &Request,
     source: &Source,
     group: &GroupRecord,
     live_group: Option<&GroupRecord>,
 ) -> Result<Target, Error> {
-    let (Some(name), group) = (&request.clone, group.clone()) else {
+    let Some(name) = &request.clone else {
         return Ok(match live_group {
             Some(live_group) => Target::Live(live_group.clone()),
             None => Target::Absent(restored_record(source, group).await?),
         });
     };
+    let group = group.clone();
     let settings = source
         .work(move |tenants| tenants.settings(&group))
         .await?

@@ -6,12 +6,11 @@
 //! The directory (the cluster's metadata group) writes each move into its *record* of the group. A [`Steward`] runs on each node,
 //! compares the records with the local replicas, and returns the next [`Action`] for each. It calls this module on a group's leader.
 //!
-//! A *quorum recovery* is an operator's command that forces a group to continue with only some of its members. The members that it
-//! leaves out are *outcasts*. They may hold a discarded history, and must delete their replicas.
+//! The last step promotes the learner and removes the old voter at once, so a move never adds an extra voter. With a fourth voter,
+//! one of three availability zones would hold two voters, and the loss of that zone would cost the quorum. The Raft core refuses the
+//! swap unless a majority of both configurations responds.
 //!
-//! A move never adds an extra voter, even briefly. With a fourth voter, one of three zones would hold two voters, and the loss of that
-//! zone would cost the quorum. The Raft core refuses the swap unless a majority of both configurations responds. Each step follows
-//! from the membership and the record, so a new leader can continue the move.
+//! Each step follows from the membership and the record, so a new leader can continue the move.
 //!
 //! `docs/internals/cluster.md#moves` says when a move waits or is undone, and what becomes of a voter that has lost its replica.
 
@@ -52,8 +51,8 @@ fn follower(status: &GroupStatus, node: NodeId) -> Option<&FollowerStatus> {
 }
 
 impl Steward<'_> {
-    /// Returns a member whose node has a new address in the catalog (this node's copy of the records), and that address. Pinned
-    /// (manually placed) groups are skipped.
+    /// Returns a member whose node has a new address in the catalog, together with that address. The catalog is this node's copy of
+    /// the directory's records. Returns `None` for a pinned group, whose members an operator manages.
     pub(super) fn member_with_new_address(
         &self,
         record: &GroupRecord,
@@ -61,10 +60,10 @@ impl Steward<'_> {
     ) -> Option<(NodeId, PeerAddress)> {
         let catalog = self.catalog;
         let members = membership.members.iter().filter(|_| !record.is_pinned);
-        let mut moved = members.filter(|(node, member)| {
+        let mut readdressed = members.filter(|(node, member)| {
             catalog
                 .node(node.get())
-                .is_some_and(|node| node.raft_address != member.address.to_string())
+                .is_some_and(|node_record| node_record.raft_address != member.address.to_string())
         });
         // A member's address changes only if no other member has the new one.
         let is_unused = |address: &PeerAddress| {
@@ -73,10 +72,13 @@ impl Steward<'_> {
                 .values()
                 .all(|member| member.address != *address)
         };
-        moved.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_unused)?)))
+        readdressed.find_map(|(node, _)| Some((*node, self.address_of(*node).filter(is_unused)?)))
     }
 
-    /// Returns the next action for a group whose members the directory chooses.
+    /// Returns the next action for a group whose members the directory chooses. The first case that applies decides:
+    /// 1. A learner or witness that is not the target of the move is removed.
+    /// 2. A member whose node has a new address is updated.
+    /// 3. The move takes its next step.
     ///
     /// `sighting` is this leader's report of the group to the directory. `waited` is the time for which an action has been due.
     pub(super) fn advance_move(
@@ -86,13 +88,15 @@ impl Steward<'_> {
         mut sighting: Sighting,
         waited: Duration,
     ) -> Action {
-        // A move is inactive if it is being rolled back (`is_undone`), or if its target is an outcast. An outcast is about to delete its
-        // replica, even if that replica has only just joined. The learner of an inactive move is removed below.
+        // A move is inactive if it is being rolled back (`is_undone`), or if its target is an outcast. Its learner is then removed.
+        //
+        // An *outcast* is a member that a *quorum recovery* has left out: an operator has forced the group to continue without it.
+        // An outcast may hold a discarded history. It is about to delete its replica, even if that replica has only just joined.
         let active_move = record.r#move.filter(|replica_move| {
             !replica_move.is_undone && !record.outcasts.contains(&replica_move.to)
         });
-        // A move is also inactive until the record shows the latest quorum recovery. Its learner may have joined the group both before
-        // and after that recovery, and may then hold the discarded history.
+        // A move is also inactive while the directory has not recorded the latest quorum recovery. The learner may have joined before
+        // that recovery and again after it, and may then still hold the discarded history.
         let active_move = active_move.filter(|_| !shows_unrecorded_recovery(record, &sighting));
         // `other_members` lists the learners and witnesses. All of them are removed, except for the move's target.
         let mut extra_members = sighting
@@ -105,8 +109,9 @@ impl Steward<'_> {
             ..ConfChange::new(Transition::Auto, Vec::new())
         };
         if let Some(extra) = extra_members.next().copied() {
-            // A learner that this record does not mention may belong to a move in a newer record. Its removal therefore waits for
-            // `CONTACT_LIFETIME`, within which this node receives the newer record or stops trusting its copy of the records.
+            // A learner that this record does not mention may belong to a move in a newer record, so its removal waits. The catalog
+            // is trusted for only `CONTACT_LIFETIME` after a contact with the directory. After that time, this node either has the
+            // newer record, or no longer calls this function.
             let is_unknown_to_record = record
                 .r#move
                 .is_none_or(|replica_move| replica_move.to != extra);
@@ -135,8 +140,8 @@ impl Steward<'_> {
         if change.changes.is_empty() {
             return report_if_needed(record, sighting);
         }
-        // The Raft core refuses a change while too few voters respond. The report in `Action::Change` is sent only after a refusal,
-        // so it can already name those voters as the cause of the wait.
+        // The second field of `Action::Change` is a report that is sent only if the Raft core refuses the change. The core does so
+        // while too few voters respond, so the report names that cause in advance.
         "a majority of the old and of the new voters".clone_into(&mut sighting.waits_for);
         Action::Change(
             change.into(),
@@ -167,7 +172,7 @@ impl Steward<'_> {
             return wait;
         }
         let me = self.node;
-        // A connection alone is not enough: the node must have acknowledged the last membership change.
+        // A node responds if it is connected, and has also acknowledged the last membership change.
         let responds = |node: NodeId| {
             node == me
                 || (self.replicas.is_connected(node)
@@ -181,9 +186,8 @@ impl Steward<'_> {
                 .node(node.get())
                 .is_some_and(|node| node.wish() == Wish::Retired || node.is_failing)
         };
-        // A `Heal` move replaces a voter for one of two causes: its replica has failed (`is_unfit`), or its node has stopped reporting to
-        // the directory. In the second case, the node may only have lost its link to the directory. The move therefore waits while that
-        // node still responds to this leader.
+        // A `Heal` move replaces a voter whose replica has failed (`is_unfit`), or whose node is *silent*: it has stopped reporting to
+        // the directory. A silent node may only have lost its link to the directory, so the move waits while it responds to this leader.
         let replaces_silent_node = replica_move.reason() == Reason::Heal && !replica_move.is_unfit;
         if let Some(from) = from
             .filter(|from| replaces_silent_node && responds(*from) && !is_retired_or_failing(*from))

@@ -61,6 +61,7 @@ impl Group {
                 Setting::Corrupt(member) => drop(self.corrupt_members.insert(member)),
                 Setting::Options(options) => self.options = options,
             }
+            // `settings` tracks the encoded rows, for their checksum.
             self.settings.load(&key, &value);
         }
         // Computes the permitted key ranges of all users from their roles.
@@ -103,7 +104,7 @@ impl Group {
         if !self.state.matches_last_change(last_revision) {
             return Err(damaged());
         }
-        // `self.keys` is still the placeholder, which has the checksum from the summary row.
+        // `sum` is the checksum of all changes. `self.keys` is still the unloaded placeholder, whose checksum is from the summary row.
         if keys.sum() != self.keys.sum() {
             return Err(StoreError::Mismatch { group: self.id });
         }

@@ -8,11 +8,8 @@
 //! gets compacted changes as long as they are in memory.
 //!
 //! A change's *predecessor* is the previous change of the same key. Its *previous state* is the key's value before its transaction.
-//! The two differ if one transaction changes a key twice.
-//!
-//! A group's *slot* holds its in-memory state and its locks.
-//!
-//! A revision's `main` part numbers a write request, and its `sub` part numbers the changes within that request.
+//! For example, a key has the value A, and one transaction puts B and then deletes the key. The deletion's predecessor is the put
+//! of B, and its previous state is A. As in etcd, all changes of one transaction share one `revision.main`.
 
 use std::sync::Arc;
 
@@ -58,6 +55,7 @@ impl KvMachine {
     /// Subscribes to the group's newest revision. The value may be stale after the group's state is discarded. The channel closes
     /// when the group is removed from this node.
     pub(crate) fn subscribe_to_revisions(&self, group: GroupId) -> watch::Receiver<i64> {
+        // A group's *slot* holds its in-memory state and its locks.
         self.inner
             .find_or_create_slot(group)
             .newest_revision
@@ -132,8 +130,8 @@ impl KvMachine {
         self.changes_where(id, from, is_new, max_bytes, &mut |_, _, _| true)
     }
 
-    /// Works like [`Self::changes`], but returns only the changes that `is_wanted` accepts. `is_new` is true for a new watcher. It is
-    /// false for an existing one, which has received all changes before `from`, and also gets compacted changes that are in memory.
+    /// Works like [`Self::changes`], but returns only the changes that `is_wanted` accepts. `is_new` is true for a new watcher,
+    /// and false for an existing one.
     ///
     /// `is_wanted` gets the revision, the key and the size of every change that the batch covers, in order. The store keeps a long
     /// value in a separate row, which is not read for a rejected change.
@@ -177,7 +175,7 @@ impl KvMachine {
         // A batch has at least one whole revision, even if `max_bytes` is 0.
         let max_bytes = max_bytes.max(1);
         let mut bytes = 0;
-        // `stored.end` is the first revision that the store lacks. A later call reads the changes from there on.
+        // `stored.end` is the first revision that is not in the store yet. A later call reads the changes from there on.
         while batch.next < stored.end && bytes < max_bytes {
             // A scan is a cached list of stored changes without their long values. Watchers that lag behind share the scans.
             let scan = slot
@@ -191,6 +189,7 @@ impl KvMachine {
                 }
                 batch.next = revision + 1;
                 if is_wanted(revision, &row.key, row.change_bytes) {
+                    // `head` is the part of the change that the scan has cached. This call adds the value if it is long.
                     let change = stored
                         .view
                         .read_whole_change(row.revision, row.head.clone())?;

@@ -2,8 +2,13 @@
 //!
 //! A tree is a directory with sorted files, the *tables*, and with *value files* for long values. `Store` owns the trees.
 //!
-//! An *update* of the tree is a write or a merge (an LSM compaction). Each update creates a new *version* of the tree, whose *manifest*
-//! lists its files. The library identifies a version for reads by a *sequence number*.
+//! Three operations *update* a tree, each through `Tree::create_version`:
+//! - A *write* adds a batch of rows as new tables.
+//! - A *merge* (an LSM compaction) combines tables.
+//! - A *rewrite* (`reclaim.rs`) frees the disk space of *garbage*, which is the data of deleted rows.
+//!
+//! Each update creates a new *version* of the tree, whose *manifest* lists its files. A version has two numbers: the id of its
+//! manifest on disk, and a *sequence number* by which reads select it.
 //!
 //! A reader takes a [`View`], which pins the current version so that its files are not deleted. The library removes unreferenced
 //! files when it opens a tree, so a tree is closed only while no view exists.
@@ -42,7 +47,7 @@ pub(super) const TABLES: &str = "tables";
 pub(super) const VALUES: &str = "blobs";
 /// The extension of a directory that is being deleted.
 const TRASH: &str = "trash";
-/// The size of tables after a merge. A merge rewrites only the tables that overlap.
+/// The size of tables after a merge. A merge replaces only the tables that overlap.
 pub(super) const TABLE_BYTES: u64 = 2 << 20;
 /// The size of value files. Each is synced when it is full, so no sync is large enough to delay the Raft log's syncs for long.
 pub(super) const VALUE_FILE_BYTES: u64 = 8 << 20;
@@ -115,7 +120,7 @@ pub(super) struct Tree {
     is_created: AtomicBool,
     /// Whether the tree is marked as deleted.
     is_deleted: AtomicBool,
-    /// Whether a write or merge has failed. Its manifest may have become the current one on disk nevertheless.
+    /// Whether an update has failed. Its manifest may already be the current one on disk, which `roll_back_manifest` corrects.
     has_failed_update: AtomicBool,
     disk_bytes: AtomicU64,
     /// Held for merges and for all of [`Self::collect_garbage`]. Locked before `writing` and `state`.
@@ -138,12 +143,12 @@ struct State {
 /// The library's handle of an open tree, and the pins of its versions.
 struct OpenTree {
     lsm: AnyTree,
-    /// The files whose syncs the metrics have already counted.
+    /// The files whose syncs the metrics have already counted. The library's syncs are counted from the files that it creates.
     counted_files: CountedFiles,
     /// The sequence number of the library's newest version. The library raises it with each update.
     visible_seqno: SequenceNumberCounter,
-    /// The *pin* of the version that new views read: its sequence number, to which each such view holds a reference. `Tree::publish`
-    /// replaces the pin after an update.
+    /// The *pin* of the version that new views read. A pin is a version's sequence number in an `Arc`. Each view holds a clone, so the
+    /// reference count shows whether the version is still read. `Tree::publish` replaces the pin after an update.
     pin: Arc<SeqNo>,
     /// The pins of the older versions that are still on disk, oldest first. A pin without strong references has no views left.
     old_pins: Vec<Weak<SeqNo>>,
@@ -224,8 +229,8 @@ impl Tree {
     pub fn mark_deleted(&self) -> Result<(), StoreError> {
         let marker_path = self.dir.join(DELETED_MARKER);
         let marked = match File::create(&marker_path) {
-            // A disk without a free inode cannot create the marker, so an existing file is renamed to the marker's name instead. This
-            // fallback is not used for a *shortage* (of file descriptors or memory), which is transient.
+            // A disk without a free inode cannot create the marker. The file `current`, which names the current manifest, then becomes
+            // the marker. `is_shortage` excludes a lack of file descriptors or memory, which is transient.
             Err(error) if !is_shortage(&error) && !marker_path.exists() => {
                 fs::rename(self.dir.join(manifest::CURRENT), marker_path)
             }
@@ -270,7 +275,8 @@ impl Tree {
                 })?;
             }
             let open = catch_panic(|| self.open()).map_err(|error| self.classify_error(error))?;
-            if state.garbage_stats.is_none() {
+            let is_first_opening = state.garbage_stats.is_none();
+            if is_first_opening {
                 self.remove_temporaries()
                     .map_err(|error| self.classify_error(storage_error(error)))?;
                 state.garbage_stats = Some(
@@ -286,7 +292,7 @@ impl Tree {
 
     /// Returns the files that the manifest on disk lists. Waits for any update in progress.
     pub fn files(&self) -> Result<Vec<ListedFile>, StoreError> {
-        let _unchanged = (self.merging.lock(), self.writing.lock());
+        let _update_locks = (self.merging.lock(), self.writing.lock());
         self.read(|| manifest::files(&self.dir))
     }
 
@@ -324,7 +330,7 @@ impl Tree {
         let visible_seqno = SequenceNumberCounter::default();
         // By default any merge may rewrite value files, regardless of free space. The age cutoff of 0 disables that, and `reclaim.rs`
         // rewrites them in steps instead.
-        let values = KvSeparationOptions::default()
+        let value_file_options = KvSeparationOptions::default()
             .separation_threshold(u32::try_from(MAX_INLINE_BYTES).expect("a small number"))
             .file_target_size(VALUE_FILE_BYTES)
             .age_cutoff(0.0);
@@ -337,7 +343,7 @@ impl Tree {
             // A restore writes tables of 64 MiB. Their index must be partitioned: as a whole it would not fit the cache, and each
             // lookup would read all of it.
             .index_block_partitioning_policy(PinningPolicy::all(true))
-            .with_kv_separation(Some(values))
+            .with_kv_separation(Some(value_file_options))
             .open()?;
         let first_seqno = lsm.get_highest_persisted_seqno().unwrap_or(0) + 1;
         next_seqno.set(first_seqno);
@@ -459,6 +465,7 @@ impl Tree {
     /// Makes the newest version visible to new views. Returns the sequence number of the oldest version that is still read.
     fn publish(&self, garbage_stats: GarbageStats) -> SeqNo {
         let mut state = self.state.lock();
+        // `deleted_bytes` is a running total that a measurement of the files does not give, so it is carried over.
         let deleted_bytes = state.garbage_stats.unwrap_or_default().deleted_bytes;
         state.garbage_stats = Some(garbage_stats.with_deleted(deleted_bytes));
         let open = state.open.as_mut().expect("a change keeps the tree open");
@@ -510,6 +517,7 @@ impl Tree {
     }
 
     /// Whether the tree has garbage to collect or tables to merge, or should be closed; see [`super::Store::needs_gc`].
+    /// `effort` sets how much garbage justifies a rewrite.
     pub fn needs_gc(&self, effort: Effort, is_index_loaded: bool) -> bool {
         let Some(state) = self.state.try_lock() else {
             return false;
@@ -548,7 +556,7 @@ impl Tree {
             .map_err(|error| self.classify_error(error))
     }
 
-    /// Runs the merges that are due. Each rewrites a few tables, and no value files.
+    /// Runs the merges that are due. Each replaces a few tables, and no value files. `space` accounts for the disk space of the output.
     fn merge(&self, space: &Space) -> Result<(), StoreError> {
         let strategy = Leveled::default()
             .with_l0_threshold(MERGE_THRESHOLD)
@@ -557,7 +565,7 @@ impl Tree {
         // Each step returns whether it has merged anything.
         let step = |lsm: &AnyTree, oldest_read_seqno| {
             let old_version = lsm.current_version();
-            // A merge rewrites the unmerged tables and the next level of the tree. That level's size is an estimate.
+            // A merge replaces the unmerged tables and the next level of the tree. That level's size is an estimate.
             let next_level_bytes = 2 * TABLE_BYTES * u64::from(MERGE_THRESHOLD);
             let bytes =
                 (old_version.l0().size() + next_level_bytes).min(self.garbage_stats().table_bytes);

@@ -152,8 +152,9 @@ impl Agent {
         let local_ip =
             tokio::task::spawn_blocking(move || peers.iter().find_map(local_ip_towards)).await;
         let address = self.own_address(&local_ip.ok().flatten().unwrap_or_default())?;
-        // This node already has groups if `events`, which tracks the local replicas, is not empty.
-        if !self.node.events.is_empty() {
+        // `events` tracks the local replicas.
+        let has_groups = !self.node.events.is_empty();
+        if has_groups {
             return ask_all(config, addresses, Question::Adopt(address.to_string()))
                 .await
                 .map(drop);
@@ -196,6 +197,7 @@ impl Agent {
         }
         let mut response = JoinAnswer::default();
         match question {
+            // In each case, `submit` sends an `Order` to the directory's leader, and waits for its outcome.
             Question::Enrol(node) => {
                 // The incarnation of an id never changes, so even a stale copy of the records can show that the id is taken.
                 let recorded_incarnation = self

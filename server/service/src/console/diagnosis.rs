@@ -3,8 +3,13 @@
 //! Problems reuse the [`Health`] values of groups as severity levels. From mild to severe, these are `Degraded`, `Lagging`,
 //! `Quota`, `Damaged` and `NoLeader`. An expiring certificate, for example, has the severity `Quota`.
 //!
-//! A node that does not respond to the console is *silent*. Its field `silence` holds the error, and is empty for all other nodes.
-//! A silent node is *down* if no peer has a connection to it either. Any other node is *up*, even if it is silent.
+//! A node is in one of three states. Its field `silence` holds the error of the console's request, or is empty.
+//!
+//! | Responds to the console | Connected to a peer | Terms |
+//! |---|---|---|
+//! | yes | either | *up* |
+//! | no | yes | *up*, and *silent* |
+//! | no | no | *down*, and *silent* |
 //!
 //! The *directory* is the Raft group that lists all nodes and groups. Its *planner* replaces the replicas of failed nodes. Its
 //! *survey* is the cluster's state as the directory's leader sees it.
@@ -226,6 +231,7 @@ pub(super) fn of_cluster(
     problems.extend(responding.clone().filter_map(clock::of_node));
     problems.extend(responding.clone().filter_map(memory::of_node));
     problems.extend(responding.flat_map(|node| serving::of_node(node, nodes)));
+    // The health `Quota` covers groups near their quota and groups at it. The loop below skips the latter, which are listed after it.
     // `names_at_quota` may be out of date, so a group counts as at its quota only if its current health agrees.
     let is_at_quota =
         |(id, health): &&(u32, Health)| *health == Health::Quota && names_at_quota.contains_key(id);
@@ -258,6 +264,7 @@ pub(super) fn of_cluster(
             effect.to_owned()
         };
         // Nodes also report `Quota` for a group that lacks disk space. If any disk is low, the title names both causes.
+        // A node's `log` describes its write-ahead log, and the disk that holds it.
         let mut disks = nodes.iter().filter_map(|node| node.log);
         let may_be_low_disk = health == Health::Quota && disks.any(|log| is_disk_low(&log));
         let title_of = |id| {
@@ -296,11 +303,11 @@ pub(super) fn of_cluster(
         .iter()
         .filter(|node| node.condition() == NodeCondition::DiskFull);
     let nodes_with_full_disk: BTreeSet<_> = nodes_with_full_disk.map(|node| node.node_id).collect();
-    problems.sort_by_key(|it| {
+    problems.sort_by_key(|problem| {
         (
-            Reverse(it.health),
-            !nodes_with_full_disk.contains(&it.node_id),
-            it.node_id,
+            Reverse(problem.health),
+            !nodes_with_full_disk.contains(&problem.node_id),
+            problem.node_id,
         )
     });
     partition(nodes, directory)
@@ -366,9 +373,10 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
     let id = node.node_id;
     let state = directory.and_then(|directory| directory.state(id));
     if !node.silence.is_empty() {
-        // A machine that has lost its disk returns under a new node id. `healing_seat` reports that case for the old id.
-        let healing = directory.and_then(|it| planner::healing_seat(id, it, nodes));
-        return healing.or_else(|| Some(of_silent_node(node, nodes, state)));
+        // A machine that has lost its disk returns under a new node id, and its old id stays silent. `healing_seat` returns the
+        // problem for such an old id, whose replicas are being replaced.
+        let lost_disk = directory.and_then(|directory| planner::healing_seat(id, directory, nodes));
+        return lost_disk.or_else(|| Some(of_silent_node(node, nodes, state)));
     }
     let node_problem = |health, predicate: &str, cause: &str, remedies| {
         Some(problem(

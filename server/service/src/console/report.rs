@@ -1,5 +1,8 @@
 //! Builds this node's reports for the web console, which may run on this node or on a peer.
 //!
+//! `Reporter::respond` is the entry point. The console asks for an overview of the node, for the details of one replica, for the
+//! identities of the replicas, or for a maintenance action ("upkeep").
+//!
 //! A cluster may have a *directory*, the group that holds a record of each node and each group. A node with such a record is
 //! *enrolled*. A *retired* node has been removed from the cluster for good.
 
@@ -46,6 +49,7 @@ const DAY_SECONDS: i64 = 24 * 60 * 60;
 /// Builds and caches this node's reports.
 pub(crate) struct Reporter {
     pub operations: Arc<Operations>,
+    /// The node's recently sampled metrics.
     pub(super) history: History,
     report: Cached<Report>,
     identities: Cached<Identities>,
@@ -132,8 +136,10 @@ impl Reporter {
             .iter()
             .map(|summary| (summary.group.0, raft_health(summary)))
             .collect();
-        // The state machine's `survey` adds further problems: etcd's CORRUPT alarm, or a nearly full quota. A group is "without room"
-        // if its quorum needs a voter whose disk is too full for new data. Such a group also gets the health `Quota`.
+        // Three further problems can worsen a group's health:
+        // - etcd's CORRUPT alarm makes it `Damaged`.
+        // - A nearly full quota makes it `Quota`.
+        // - A lack of room makes it `Quota` too: the group's quorum needs a voter whose disk is too full for new data.
         let mut without_room = Vec::new();
         for (group, bytes, is_corrupt) in host.machine().survey() {
             let lacks_room = gate.backend().quorum_lacks_room(group);
@@ -163,6 +169,7 @@ impl Reporter {
         let now = clock::agreed().as_secs().cast_signed();
         let to_u32 = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let space = self.operations.log_status(&*self.cached_log_space().await);
+        // These replicas do not exist here, although the directory lists them for this node.
         let missing = gate.backend().missing_replicas();
         let failing = verdicts
             .failing_calls
@@ -174,14 +181,14 @@ impl Reporter {
             });
         let counted_groups = summaries
             .iter()
-            .filter(|it| self.is_counted_group(it.group));
+            .filter(|summary| self.is_counted_group(summary.group));
         // `expiry` is the time at which the first of the node's certificates expires.
         let expiry = self.node().expiries().into_iter().flatten().min();
         // The refused files are the certificate, key and revocation files whose current contents are unusable.
         let refused_files = self.node().refused_files().into_iter();
         let led_groups = counted_groups
             .clone()
-            .filter(|it| it.leader == Some(about.node));
+            .filter(|summary| summary.leader == Some(about.node));
         let node = Node {
             api_address: about.api_address.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -208,15 +215,21 @@ impl Reporter {
             rolled_back_replicas: to_u32(events.count_withdrawn(Withdrawal::RolledBack)),
             has_conflicting_records: gate.backend().records().is_in_conflict(),
             clock_offset_seconds: clock::offset_seconds(),
-            backup: self.operations.shipper.as_ref().map(|it| it.status()),
+            // The shipper uploads the continuous backup, if one is configured.
+            backup: self
+                .operations
+                .shipper
+                .as_ref()
+                .map(|shipper| shipper.status()),
             ..Node::default()
         };
-        // A replica that the directory lists for this node, but that does not exist here, is reported as leaderless.
+        // A missing replica is reported as leaderless.
         groups.extend(missing.iter().map(|group| (group.0, Health::NoLeader)));
         groups.sort();
         Report {
             node: Some(node),
             peers: self.operations.peer_statuses(self.node().transport.peers()),
+            // `pack` encodes the pairs of group id and health compactly.
             groups: Some(pack(&groups)),
             names,
             without_room,
@@ -277,6 +290,7 @@ impl Reporter {
             ..
         } = self.node();
         let node_id = about.node.get();
+        // The admission code calls a group a tenant. It measures load in request units per second, where a small put is one unit.
         let busiest =
             gate.tenants()
                 .busiest(MAX_BUSIEST)
@@ -455,7 +469,8 @@ impl Reporter {
     }
 }
 
-/// Rates a group by its most serious Raft problem. `is_complete` means that all members are reachable.
+/// Rates a group by its most serious Raft problem. `is_halted` means that the replica has failed, and `is_complete` that all members
+/// are reachable.
 fn raft_health(summary: &GroupSummary) -> Health {
     if summary.leader.is_none() || !summary.has_quorum {
         Health::NoLeader

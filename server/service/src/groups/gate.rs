@@ -1,28 +1,21 @@
 //! The gate, through which every request of the etcd API reaches its group.
 //!
-//! It finds the group, applies the admission checks, proposes the write or runs the read, and fills in the response header.
+//! The request handlers use it in four steps:
+//!
+//! 1. `sender` finds the request's group and the sender's credentials. A parameter named `from` holds these credentials.
+//! 2. `ticket` applies the admission checks, and returns a permit.
+//! 3. A write is proposed to the group. A read waits for `barrier`, and then queries the local state machine.
+//! 4. `sign_for` fills in the response header.
+//!
+//! For a write, `propose` runs steps 2 to 4.
 //!
 //! The admission checks are the rate limits, concurrency limits and memory budgets that protect the node. Each group's requests
 //! wait in several queues (*lanes*), one for each kind of work, so that one kind does not delay another.
 //!
-//! A *read barrier* waits until the local replica has applied the group's log up to its read index. A parameter `from` has the
-//! credentials of the request's sender.
+//! A *read barrier* waits until the local replica has applied the group's log up to its read index.
 //!
-//! The methods whose names begin with `ask` run a query on the local state machine, on a thread that may block:
-//!
-//! | Method | Use |
-//! |---|---|
-//! | `ask`, `ask_on` | A plain query, in the background lane or in a given lane |
-//! | `ask_about`, `ask_about_on` | The same for a query that needs the sender's credentials |
-//! | `ask_in` | A query whose caller has its own thread permit. The other four methods call it. |
-//!
-//! Three methods check a sender's permission outside the log:
-//!
-//! | Method | Use |
-//! |---|---|
-//! | `check_by_applied_rules` | Uses the locally applied access rules, however stale they are |
-//! | `check` | First waits until the replica has caught up |
-//! | `admit` | First resolves the request's group, and then calls `check` |
+//! The methods whose names begin with `ask` run a query on the local state machine, on a thread that may block. `admit` and `check`
+//! check the sender's permission for a request that does not go through the log.
 
 pub(crate) mod call;
 mod counting;
@@ -146,7 +139,9 @@ impl<B: Backend> Gate<B> {
     }
 
     fn has_local_replica(&self, group: GroupId) -> bool {
-        !(self.backend.check_local(group)).is_err_and(|error| error.is_absence())
+        // `check_local` fails if the local replica is missing (`is_absence`), and also if it exists but cannot be read.
+        let is_missing = (self.backend.check_local(group)).is_err_and(|error| error.is_absence());
+        !is_missing
     }
 
     /// Returns the admission state of all groups: their rate limits and their load.
@@ -278,14 +273,14 @@ impl<B: Backend> Gate<B> {
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
-        // The "reach" is the part of a request whose cost depends on the group's state, such as a key range. A cheap request has none.
-        // `charge_work` estimates that cost, and charges it to the rate limit. If the cost is high, it also waits for a second permit,
-        // which limits how many expensive requests run.
+        // The cost of some requests depends on the group's state, such as the number of keys in a range. `reach` returns that part
+        // of the request, or `None` for a cheap request. `charge_work` estimates the cost, and charges it to the rate limit. For a
+        // high cost it also waits for `expensive_permit`, which limits how many expensive requests run at once.
         let expensive_permit = match self.backend.machine().reach(group, &request) {
             Some(reach) => {
                 Box::pin(self.check_permission_before_charge(group, from, &request)).await?;
-                // The estimate may wait for a read barrier, so a write to a group without a quorum can already fail here, with
-                // `Unavailable`. `pending` counts only that error as a failed proposal in the metrics.
+                // `PendingWrite` counts a write in the metrics. The estimate may wait for a read barrier, which fails with
+                // `Unavailable` in a group without a quorum. Only that error counts as a failed proposal.
                 let pending = PendingWrite::begin(self, group);
                 let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
                 let error = charged.as_ref().err();
@@ -328,10 +323,11 @@ impl<B: Backend> Gate<B> {
             // The group's access rules changed after `caller` was looked up, so the command was refused and has had no effect.
             // This node has now applied the new rules. It therefore identifies the sender again, and repeats the proposal.
             let caller = self.caller(group, from).await?;
+            // `by_caller` replaces the caller in the encoded command.
             let command = by_caller(command, caller).map_err(refused)?;
             outcome = propose(command).await?;
         }
-        // This check fails if the group had lost the name that the client used by the time the command was applied.
+        // This check fails if the client's name for the group was no longer valid when the command was applied.
         self.check_name_after_apply(group, &outcome)?;
         let response = outcome.result.map_err(refused)?;
         // `take` extracts the response of the expected type `A`.
@@ -449,7 +445,6 @@ impl<B: Backend> Gate<B> {
     ) -> Result<GroupId, Status> {
         let (group, from) = self.sender(request)?;
         match self.backend.check_local(group) {
-            // Without a usable local replica, the group's users are unknown. Only a request that needs `root` is refused for that.
             Err(error) if need == Need::Root => return Err(error.into()),
             // Any request is refused if the replica is missing.
             Err(error) if error.is_absence() => return Err(error.into()),
@@ -533,13 +528,15 @@ impl<B: Backend> Gate<B> {
     ///
     /// A linearizable read waits for all entries that were committed before the call.
     /// A serializable read waits only until the replica has caught up once since its start. It falls back to the linearizable wait
-    /// if the replica's state was replaced meanwhile, or if the group's name is in doubt (`may_read_locally`).
+    /// in two cases:
+    /// - The replica's state was replaced meanwhile, so `is_current` is false.
+    /// - The name that the client has used may belong to another group by now, so `may_read_locally` is false.
     pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
         self.backend.catch_up(group).await?;
         if is_serializable {
-            let needed = self.backend.check_local(group)?;
+            let required_index = self.backend.check_local(group)?;
             if self.backend.is_current(group) && self.may_read_locally(group) {
-                return Ok(needed);
+                return Ok(required_index);
             }
         }
         // `linearizable_barrier` also fails if the group has been renamed or deleted.
@@ -564,8 +561,8 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let thread_permit = self.admission.store_reads.take((group, lane)).await;
-        // Only these two lanes wait for the rate limit here. A request in any other lane has already waited for it in `ticket`.
-        // It must not wait again, because the permit that it got there may still block that lane's queue.
+        // A request in any other lane has already waited for the rate limit in `ticket`. A second wait could queue it behind its
+        // own permit from `ticket`.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
@@ -601,8 +598,9 @@ impl<B: Backend> Gate<B> {
         + Send
         + 'static,
     ) -> Result<(T, Option<ResponseReservation>), Status> {
-        // `next_reservation` passes the memory that was reserved for a retry to the reading thread. That thread has only a weak
-        // reference to it. If the client leaves, this future is dropped, and the thread sees that no strong reference remains.
+        // `next_reservation` has two purposes:
+        // - It passes the memory that was reserved for a retry to the reading thread.
+        // - It tells that thread when the client has left. This future is then dropped, and with it the only strong reference.
         let (next_reservation, responses) = (Arc::new(Mutex::new(None)), self.answers());
         let deadline = tokio::time::Instant::now() + self.admission.limits.timeout;
         loop {
@@ -618,9 +616,10 @@ impl<B: Backend> Gate<B> {
                 // `partial` accounts for the memory of the response while that response grows.
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
                 match read(machine, from, &mut |bytes| {
-                    weak_reservation.strong_count() > 0 && partial.add(bytes)
+                    let is_client_waiting = weak_reservation.strong_count() > 0;
+                    is_client_waiting && partial.add(bytes)
                 }) {
-                    // The callback has stopped the read.
+                    // The callback has stopped the read. `wanted` is the size to reserve for a retry, or `None` if no budget suffices.
                     Err(KvError::Interrupted) => Ok(match partial.wanted() {
                         Some(bytes) => ReadAttempt::NeedsMemory(bytes),
                         None => ReadAttempt::TooLarge(partial.refusal()),
@@ -630,6 +629,7 @@ impl<B: Backend> Gate<B> {
             });
             let wanted_bytes = match attempt.await? {
                 ReadAttempt::Done(response, reservation) => {
+                    // The replica's state may have been replaced while the read waited for a thread or for memory.
                     return self
                         .check_still_current(group)
                         .map(|()| (response, reservation));
@@ -646,7 +646,7 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// As [`Self::ask`], for a caller that brings its own concurrency permit.
+    /// As [`Self::ask`], for a caller that brings its own thread permit. All other `ask` methods end here.
     /// The thread's time is charged to `lane`, if one is given. The call does not wait for that lane's rate limit.
     pub async fn ask_in<T: Send + 'static>(
         &self,

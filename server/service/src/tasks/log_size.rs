@@ -1,7 +1,7 @@
 //! A background task that bounds the size of the write-ahead log that all groups of a node share.
 //!
 //! The engine compacts each group's log at a per-group threshold, so the total would grow with the number of groups. This task
-//! therefore compacts further, in two degrees:
+//! therefore compacts further, in two ways:
 //! - It *shortens* the largest logs to their newest quarter, while the sum of all logs exceeds the node's limit.
 //! - It *empties* a log (compacts all applied entries) on a nearly full disk, and after the group's state has shrunk.
 //!
@@ -99,7 +99,7 @@ pub(crate) fn threshold(setting_bytes: u64, log: &LogDb) -> u64 {
     volume.limit(setting_bytes, DEFAULT_THRESHOLD_BYTES)
 }
 
-/// Shortens logs periodically. Never returns. `setting_bytes` is the configured per-group threshold.
+/// Runs the task, which shortens and empties logs periodically. Never returns. `setting_bytes` is the configured per-group threshold.
 pub(crate) async fn bound(
     host: Arc<Host<KvMachine>>,
     log: Arc<LogDb>,

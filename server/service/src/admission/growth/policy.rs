@@ -8,12 +8,11 @@
 //! Three amounts describe the node's memory:
 //! - The *limit* is the memory of the whole process.
 //! - The *capacity* is the part of the limit that all indexes together may use.
-//! - The *free memory* (`Memory::headroom_bytes`) is the capacity less the estimated sizes of the loaded indexes. Estimates are used
-//!   because they fall after a compaction even if the allocator keeps the pages. The kernel's figure of *available* memory can lower
-//!   the result, which accounts for memory that no estimate covers.
+//! - The *free memory* (`Memory::headroom_bytes`) is the amount by which the indexes may still grow.
 //!
 //! A stopped group refuses requests that add data. A group is stopped when its index exceeds a multiple of the free memory. The
-//! largest group therefore stops first and leaves memory for the others. Groups of equal size stop together.
+//! largest group therefore stops first and leaves memory for the others. Groups of equal size stop together. With 100 MiB free, for
+//! example, a group refuses large requests if its index exceeds 600 MiB, and all requests that add data above 1,200 MiB.
 
 use std::collections::BTreeMap;
 
@@ -68,13 +67,14 @@ pub(crate) struct Memory {
 }
 
 impl Memory {
-    /// Returns the memory that the indexes may always use together, even during a shortage. It is their share of the default
-    /// `--memory`.
+    /// Returns the memory that the indexes may always use together, even during a shortage. It is the share that the node's
+    /// default memory budget (`--memory`) gives them.
     fn guaranteed_bytes(self) -> u64 {
         self.limit_bytes / 8
     }
 
-    /// Returns the memory that all indexes may use. The remainder is for caches, buffers and one large deletion.
+    /// Returns the memory that all indexes may use. The remainder of the limit is for caches, buffers, the memory that one large
+    /// deletion needs, and the node's code and threads (`BASE_BYTES`).
     pub fn capacity_bytes(self) -> u64 {
         (self.limit_bytes / 4 * 3)
             .saturating_sub(BASE_BYTES)
@@ -90,7 +90,9 @@ impl Memory {
         self.available_bytes.saturating_sub(self.limit_bytes / 8)
     }
 
-    /// Returns the bytes by which the indexes may still grow.
+    /// Returns the bytes by which the indexes may still grow. It is the lower of two figures:
+    /// - The estimated figure rises after a compaction, even if the allocator keeps the freed pages.
+    /// - The measured figure also accounts for memory that no estimate covers.
     pub fn headroom_bytes(self) -> u64 {
         self.estimated_free_bytes().min(self.measured_free_bytes())
     }
@@ -98,9 +100,9 @@ impl Memory {
     /// Returns whether no further index may be loaded. A group whose index cannot be loaded serves no reads either, so both the
     /// estimate and the kernel must show a shortage.
     ///
-    /// The exception is a node that the kernel is about to kill, and whose indexes exceed their guaranteed memory. The estimate can
-    /// miss such a shortage: the allocator keeps the pages of an unloaded index, and another thread may load that index again into
-    /// new pages. The node then uses twice the estimated memory.
+    /// The kernel's figure alone suffices if the process is about to be killed, and the indexes exceed their guaranteed memory.
+    /// The estimate can miss such a shortage: the allocator keeps the pages of an unloaded index, and another thread may load that
+    /// index again into new pages. The node then uses twice the estimated memory.
     pub fn is_exhausted(self) -> bool {
         let is_critical = self.available_bytes < CRITICAL_BYTES.min(self.limit_bytes / 12);
         (self.estimated_free_bytes() == 0 && self.measured_free_bytes() == 0)
@@ -110,12 +112,14 @@ impl Memory {
 
 /// Returns the index size up to which a group is never stopped, even without free memory.
 ///
-/// An eighth of the capacity is a pool for this exemption, and each loaded group gets an equal part of it. Every *small* index is
-/// exempt too, if the small indexes fit into the pool together and the kernel still has memory. That rule protects small groups in
-/// this sequence:
-/// 1. Large groups grow one after another, each while the others are unloaded.
-/// 2. They are all loaded at once, and take all free memory.
-/// 3. Every group above its equal part would now be stopped, although only the large groups have caused the shortage.
+/// An eighth of the capacity is a pool for this exemption. The result is the higher of two sizes:
+/// - An equal part of the pool for each loaded group.
+/// - The maximum size of a *small* index. It applies only if all small indexes fit into the pool together, and the kernel still
+///   has memory.
+///
+/// The second size protects small groups from a shortage that large groups have caused. Large groups can grow one after another, each
+/// while the others are unloaded, and later be loaded all at once. They then take all free memory. Without the second size, every
+/// group above its equal part would be stopped.
 fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     let exempt_pool_bytes = memory.capacity_bytes() / 8;
     let resident = groups
@@ -143,8 +147,9 @@ fn exempt_bytes(memory: Memory, groups: &[Footprint]) -> u64 {
     }
 }
 
-/// Computes the stops and the warning. An unloaded index is evaluated as if it were loaded, but does not count
-/// against other groups.
+/// Computes the stops and the warning. `previous` is the result of the last call.
+///
+/// An unloaded index counts for its own group as if it were loaded, but does not reduce the free memory of other groups.
 ///
 /// If unloaded indexes were ignored, a group's stop would end whenever the group became idle and was unloaded. The group could then
 /// grow a little each time it is loaded.
@@ -171,9 +176,11 @@ pub(crate) fn decide(memory: Memory, groups: &[Footprint], previous: &Verdict) -
         let free_bytes = memory.headroom_bytes().saturating_sub(bytes_to_load);
         is_memory_low |= free_bytes < capacity / 3 + hysteresis(previous.warning.is_some());
         let applies = |stop: &Stop| {
+            // `None < Some(Large) < Some(All)`, so an earlier `All` includes `Large`.
             let is_in_effect = previous.stops.get(&tenant.group) >= Some(stop);
             let free_bytes = free_bytes.saturating_sub(hysteresis(is_in_effect));
-            tenant.loaded_bytes > free_bytes.saturating_mul(stop.factor()).max(exempt_limit)
+            let max_index_bytes = free_bytes.saturating_mul(stop.factor()).max(exempt_limit);
+            tenant.loaded_bytes > max_index_bytes
         };
         if let Some(stop) = [Stop::All, Stop::Large].into_iter().find(applies) {
             stops.insert(tenant.group, stop);

@@ -9,6 +9,8 @@
 //! - A *synced* wait starts after the position, and is compared with each new change.
 //! - An *unsynced* wait starts at a past revision, and is served by a separate scan of the history.
 //!
+//! The task runs one loop for each kind: `match_new_changes` and `scan_for_unsynced`.
+//!
 //! Invariant: a synced wait has no matching change from its start revision up to the position.
 
 use std::collections::HashMap;
@@ -59,11 +61,11 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The waits for changes after the position.
+    /// The waits for changes after the position, indexed by key range.
     synced: Index,
     /// The waits that start at a past revision.
     unsynced: Unsynced,
-    /// The serial number of the newest wait.
+    /// The serial number of the newest wait. A serial number identifies a wait within its group.
     last_serial: u64,
 }
 
@@ -189,15 +191,15 @@ impl Shared {
         group: GroupId,
         revisions: watch::Receiver<i64>,
     ) {
-        let mut readers = [(); 2].map(|()| Reader {
+        let new_reader = || Reader {
             gate: &gate,
             group,
             pending_cost: PendingCost::default(),
-        });
-        let [new_changes_reader, history_reader] = &mut readers;
+        };
+        let (mut new_changes_reader, mut history_reader) = (new_reader(), new_reader());
         tokio::select! {
-            () = self.match_new_changes(new_changes_reader, revisions) => {}
-            () = self.scan_for_unsynced(history_reader) => {}
+            () = self.match_new_changes(&mut new_changes_reader, revisions) => {}
+            () = self.scan_for_unsynced(&mut history_reader) => {}
         }
         self.closed.set(()).ok(); // cannot fail, because only this task sets `closed`
     }
@@ -281,6 +283,7 @@ impl Shared {
                 .await
                 .filter(|keys| keys.next > from)
             {
+                // `scan` ends each wait that matches a key or has caught up with `position`. It returns how many waits it has examined.
                 let wait_count =
                     self.state
                         .lock()
@@ -299,6 +302,7 @@ impl Shared {
 
 /// Reads changed keys, and charges the work to the group's rate limit.
 struct Reader<'a, B> {
+    /// Gives access to the state machine, and to the group's rate limit.
     gate: &'a Gate<B>,
     group: GroupId,
     /// The cost of work that has not been charged to the rate limit yet.
@@ -311,7 +315,8 @@ impl<B: Backend> Reader<'_, B> {
     async fn read(&mut self, from: i64, needs_compaction_check: bool) -> Option<ChangedKeys> {
         let (gate, group) = (self.gate, self.group);
         let machine = gate.backend().machine();
-        // Both calls read only memory, and return `None` if the store is needed. Only `changes_now` has the compaction check.
+        // Both calls read only memory, and return `None` if the store is needed. `changes_now` refuses a compacted revision.
+        // `rest_now` continues an earlier read, and accepts a compacted revision whose changes are still in memory.
         let in_memory = if needs_compaction_check {
             machine.changes_now(group, from)
         } else {
