@@ -72,7 +72,7 @@ impl Group {
         }
         // A replica that lacks the state needs a snapshot from a voter that has it. The replica therefore does not acknowledge
         // a configuration change that removes the last such voter.
-        if self.would_remove_last_voter_with_state(last) {
+        if self.would_remove_last_voter_with_state(last, commit) {
             return; // the replica requests a snapshot at the next heartbeat
         }
         if has_space {

@@ -274,8 +274,8 @@ impl Group {
     /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
     /// - A replica that a peer has notified of its removal.
     /// - A replica whose state machine cannot apply entries, but which may have to lead for a while ([`super::extensions::refill`]).
-    /// - A witness, or a replica that has lost its data, before it acknowledges uncommitted entries. One of those entries may remove
-    ///   the last voter that has the data.
+    /// - A replica whose log may hold an uncommitted change, before it acknowledges entries. That change may remove the last voter
+    ///   that has the state machine's data.
     /// - A voter that may have to issue a *barrier* ([`super::extensions::barrier`]). A new replica has an empty log, so it asks for
     ///   a committed index, the barrier, and votes only for candidates that have reached it.
     pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {

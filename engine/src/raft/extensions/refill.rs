@@ -120,53 +120,65 @@ impl Group {
         self.log.is_halted() || self.log.needs_or_restores_snapshot()
     }
 
-    /// Whether an uncommitted configuration change up to the index `last` would leave no voter with the state. Both of these
-    /// conditions hold then:
+    /// Whether an uncommitted configuration change up to the index `last` could leave no voter with the state. A restarted replica
+    /// assumes so until it has read its log. Otherwise both of these conditions must hold:
     /// - This replica lacks the state, or an unapplied change makes it a witness.
     /// - After the change, every other voter is a witness, or no other voter remains.
     ///
-    /// The replica acknowledges no such change. Otherwise:
+    /// The replica acknowledges no such change. If it did:
     ///
     /// 1. The replica has lost its state, or was a witness until recently.
     /// 2. The last voter with the state is removed.
     /// 3. No leader can send the replica a snapshot.
-    pub(in crate::raft) fn would_remove_last_voter_with_state(&self, last: Index) -> bool {
-        // `logged_configurations` yields the index of each unapplied change, and the configuration after that change.
-        let mut unapplied = self.logged_configurations();
-        let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
-        let lacks_state_now = self.is_witness_or_needs_snapshot();
-        let lacks_state_now_or_soon = lacks_state_now || will_be_witness;
+    pub(in crate::raft) fn would_remove_last_voter_with_state(
+        &self,
+        last: Index,
+        leader_commit: Index,
+    ) -> bool {
         // A voter may lead unless it is a witness, so `may_lead` selects the voters with data.
         let no_other_voter_has_data = |next: &Configuration| {
             let mut members = next.all().into_iter();
             members.all(|id| id == self.node || !next.may_lead(id))
         };
-        // There is no risk if this replica keeps its state, or if no other voter with data is left to remove.
-        if !lacks_state_now_or_soon || no_other_voter_has_data(&self.configuration) {
+        let is_uncommitted_up_to_last = |index: Index| self.log.commit() < index && index <= last;
+        // There is no risk without a change, or if no other voter with data is left to remove.
+        if !self.log.may_hold_conf_change() || no_other_voter_has_data(&self.configuration) {
             return false;
         }
-        let is_uncommitted_up_to_last = |index: Index| self.log.commit() < index && index <= last;
-        if lacks_state_now && self.log.has_unscanned_entries() {
-            // After a restart, the stored entries are scanned for configuration changes. Until that scan ends, some changes may be
-            // unknown, and so is the configuration that a later change leads to. Every uncommitted change then counts as unsafe.
+        if self.must_scan_before_acknowledging() {
+            return true;
+        }
+        let lacks_state = self.is_witness || self.log.needs_snapshot();
+        if lacks_state && self.log.has_unscanned_entries() {
+            // An unreadable entry prevents the scan until the leader's snapshot has replaced that entry. The replica waits for such a
+            // snapshot only if the leader has committed the entry. That commit may otherwise need this very acknowledgement.
+            let is_snapshot_possible = self.log.unreadable() <= leader_commit;
+            let may_hold_unknown_change = self.log.has_unscanned_uncommitted();
+            // The configuration after a known change is unknown too, so each uncommitted one counts as unsafe.
             let mut known_changes = self.log.unapplied_conf_changes();
-            return self.must_scan_before_acknowledging()
+            return (may_hold_unknown_change && is_snapshot_possible)
                 || known_changes.any(|(index, _)| is_uncommitted_up_to_last(*index));
         }
-        self.logged_configurations()
-            .any(|(index, next)| is_uncommitted_up_to_last(index) && no_other_voter_has_data(&next))
+        // `logged_configurations` yields the index of each unapplied change, and the configuration after that change.
+        let mut unapplied = self.logged_configurations();
+        let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
+        let mut unapplied = self.logged_configurations();
+        (lacks_state || will_be_witness)
+            && unapplied.any(|(index, next)| {
+                is_uncommitted_up_to_last(index) && no_other_voter_has_data(&next)
+            })
     }
 
-    /// Whether the replica lacks the state, and has not yet scanned the uncommitted entries from before its restart. One of them may
-    /// remove the last voter with the state. The result is false if an unreadable entry makes the scan impossible.
+    /// Whether the replica must first read (*scan*) the unapplied entries from before its restart, because its log may hold an
+    /// uncommitted configuration change. The result is false if an unreadable entry makes the scan impossible.
+    ///
+    /// The scan finds the changes among those entries. It also shows whether the state can advance: an entry may be damaged, or may
+    /// lack its payload because the group had made this replica a witness for a time.
     pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
         let can_scan = self.log.unreadable() <= self.log.applied(); // The scan reads all unapplied entries.
-        self.is_witness_or_needs_snapshot() && can_scan && self.log.has_unscanned_uncommitted()
-    }
-
-    /// Whether this replica lacks a usable state now.
-    fn is_witness_or_needs_snapshot(&self) -> bool {
-        self.is_witness || self.log.needs_snapshot()
+        let may_hold_uncommitted_change =
+            self.log.has_unscanned_uncommitted() || self.log.last_conf_change() > self.log.commit();
+        can_scan && self.log.has_unscanned_entries() && may_hold_uncommitted_change
     }
 
     /// Whether this replica may campaign without a usable state. Both of these conditions must hold:
