@@ -81,7 +81,7 @@ pub struct GroupSummary {
     pub group: GroupId,
     /// The leader, if the replica knows one.
     pub leader: Option<NodeId>,
-    /// Whether a majority of the voters is reachable. In a joint configuration, only the incoming voters are counted.
+    /// Whether a majority of the voters is reachable. A joint configuration needs a majority of each half.
     pub has_quorum: bool,
     /// Whether all members are reachable.
     pub is_complete: bool,
@@ -125,7 +125,7 @@ impl<P, R> Shard<P, R> {
         let has_shard_failed = self.turn.fatal_error.is_some();
         let summary = |(group, replica): (GroupId, &Replica<P, R>)| {
             let raft = &replica.raft;
-            let (voters, commit) = (&raft.configuration().voters, raft.log().commit());
+            let (configuration, commit) = (raft.configuration(), raft.log().commit());
             let followers = raft.progress().filter(|(node, _)| is_reachable(node));
             let lags = followers.map(|(_, progress)| match progress.state {
                 ProgressState::Snapshot(_) => u64::MAX,
@@ -133,11 +133,11 @@ impl<P, R> Shard<P, R> {
                     commit.0.saturating_sub(progress.matched.0)
                 }
             });
-            let reachable_voters = voters.iter().filter(|node| is_reachable(node)).count();
             GroupSummary {
                 group,
                 leader: raft.leader().filter(|_| !has_shard_failed),
-                has_quorum: reachable_voters > voters.len() / 2,
+                has_quorum: !configuration.voters.is_empty()
+                    && configuration.has_quorum_of(|node| is_reachable(&node)),
                 is_complete: raft.membership().members.keys().all(is_reachable),
                 is_resting: raft.is_quiesced() && !has_shard_failed,
                 is_halted: replica.reported_failure().is_some(),

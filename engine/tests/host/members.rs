@@ -8,6 +8,7 @@ use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::error::{BootstrapError, JoinError, LeaveError, ProposeError, ReadError};
 use multiraft_engine::events::GroupEvent;
 use multiraft_engine::host::Host;
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{Envelope, JoinRefusal, Message};
@@ -310,6 +311,17 @@ fn what_a_crash_left_of_a_group_goes_with_the_next_start() {
     let host = world.start().unwrap();
     assert!(!world.machine.applied.lock().contains_key(&GROUP));
     drop(host);
+}
+
+#[tokio::test]
+async fn the_survey_of_a_joint_configuration_needs_a_quorum_of_each_half() {
+    let world = World::new();
+    let removal = ConfChange::new(Transition::Explicit, vec![Change::Remove(id(2))]);
+    let joint = with(MemberRole::Voter).enter_joint(&removal).unwrap();
+    leave_behind(&world, Description::member(joint, id(1)).encode());
+    let host = world.start().unwrap();
+    assert!(!host.survey(&[]).await[0].has_quorum);
+    assert!(host.survey(&[id(2)]).await[0].has_quorum);
 }
 
 #[test]

@@ -123,7 +123,7 @@ impl Membership {
 impl Configuration {
     /// Whether the voters that satisfy `is_included` form a quorum. A joint configuration needs a majority in both of its `halves`,
     /// the new voters and the old ones.
-    fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
+    pub(crate) fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
         joint_vote(self.halves(), |id| Some(is_included(id))) == VoteResult::Won
     }
 
