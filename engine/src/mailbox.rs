@@ -25,7 +25,7 @@ struct State<T> {
     /// The total weight of each [`Lane`]. Only [`Mailbox::push_bounded`] adds to it, and taking the items resets it.
     weights: [Weight; 2],
     closed: bool,
-    /// Whether items are queued, and all came from [`Mailbox::push_quietly`]. The owner has then not been woken for them.
+    /// Whether the owner has yet to be woken for the queued items, because all of them came from [`Mailbox::push_quietly`].
     is_quiet: bool,
     owner: Owner,
 }
@@ -227,7 +227,7 @@ impl<T> Mailbox<T> {
         let was_empty = state.items.is_empty();
         if was_empty && !state.closed {
             state.owner = Owner::Asleep;
-            yield_thread(&mut state);
+            yield_thread(&mut state); // a push during the yield sets `Awake`, and the loop below then ends without sleeping
         }
         // The owner sleeps until another thread sets it to `Awake`, or until the deadline passes.
         let mut deadline_passed = false;
@@ -253,7 +253,7 @@ impl<T> Mailbox<T> {
         Self::swap_items(&mut state, items)
     }
 
-    /// Like [`Self::take`], without waiting.
+    /// Like [`Self::take`], but returns at once if no item is queued.
     pub fn take_at_once(&self, items: &mut Vec<T>) -> bool {
         Self::swap_items(&mut self.state.lock(), items)
     }

@@ -171,7 +171,8 @@ impl IndexFile {
         let mut batches = Vec::new(); // not preallocated, because the count is untrusted
         let mut end = 0;
         for sequence in (index_file.first_sequence..).take(index_file.batches as usize) {
-            // The file stores only part of each batch's header. The other fields are reconstructed.
+            // The file stores only the item count and the two lengths of each batch's header. The other fields are reconstructed.
+            // `synced_through` is the newest batch that is known to be durable, and an index file describes only durable batches.
             let header = Header {
                 sequence,
                 synced_through: sequence.checked_sub(1)?,

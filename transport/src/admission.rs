@@ -4,7 +4,8 @@
 //!
 //! - The operator has *banned* its id.
 //! - This node is *isolated*: it has started with all peers locked out, and its application has not let them in yet.
-//! - This process *yields* to a *twin*: another process runs under this node's id, and is its real owner.
+//! - This process has found a *twin*: another process that runs under this node's id, and is the real owner of that id. This process
+//!   then *yields*: it closes and refuses all connections for a while.
 //!
 //! A peer is checked three times:
 //!
@@ -13,9 +14,14 @@
 //!    handshake, and may have been banned meanwhile.
 //! 3. While the connection is open, its task waits on [`Admission::revoked`]. That call returns when the connection must close.
 //!
-//! A cluster may also register its nodes in a *directory*, which is a Raft group that holds the cluster's metadata. The directory
-//! *enrols* a node by binding the node's id to its *incarnation*: the random id of its disk, which changes when the disk is wiped.
-//! An enrolled node keeps a copy of all bindings, its *roster*, and exchanges Raft traffic only with peers that the roster admits.
+//! # Enrolment
+//!
+//! Enrolment is a further, optional check, which keeps out a node whose disk was wiped or that belongs elsewhere.
+//!
+//! 1. Each node's disk has a random id, its *incarnation*, which changes when the disk is wiped.
+//! 2. The *directory*, a Raft group that holds the cluster's metadata, *enrols* a node: it records the node's id and incarnation.
+//! 3. An enrolled node keeps a copy of all these records, its *roster*.
+//! 4. That node exchanges Raft traffic only with peers that its roster admits (`check_enrolment`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -59,8 +65,8 @@ pub struct Admission {
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
     pub(crate) twin: TwinEvidence,
-    /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally rejects this node,
-    /// so a recent time tells the application why it has no connections.
+    /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally rejects this node.
+    /// The application reads this time to explain why the node has no connections.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
     /// While this is set, all nodes are refused.
     pub(crate) is_isolated: AtomicBool,
@@ -91,8 +97,8 @@ impl Admission {
         self.roster.borrow().as_ref().map(Roster::directory)
     }
 
-    /// Whether this node uses [standby connections](crate::standby), even if none is open now. It does if it is enrolled, or if it
-    /// listens on etcd peer URLs.
+    /// Whether [standby connections](crate::standby), the idle connections in `standbys`, are enabled. They are enabled on a node that
+    /// is enrolled, or that listens on etcd peer URLs.
     pub(crate) fn has_standbys(&self) -> bool {
         let listens_on_peer_urls = !self.dialler.ports.listeners.is_empty();
         self.directory().is_some() || listens_on_peer_urls
@@ -100,6 +106,9 @@ impl Admission {
 
     /// Checks that Raft messages and snapshots may be exchanged with a peer. `directory` is the id of the directory by which the peer
     /// claims to be enrolled.
+    ///
+    /// A roster admits each peer that it lists with this incarnation. It may be out of date, so it also admits an unlisted peer that
+    /// claims this node's directory. A peer that claims another directory is never admitted.
     ///
     /// A node without a roster admits every peer. It only records when it has met an enrolled one.
     pub(crate) fn check_enrolment(
@@ -115,15 +124,14 @@ impl Admission {
         (roster.as_ref()).map_or(Ok(()), |roster| roster.admit(node, incarnation, directory))
     }
 
-    /// Whether the roster binds a node's id to this incarnation.
+    /// Whether the roster lists `node` with this incarnation.
     pub(crate) fn is_in_roster(&self, node: NodeId, incarnation: u64) -> bool {
-        // The roster may be out of date, so it also admits an unlisted peer that claims the same directory. Passing `None` as the
-        // peer's directory disables that exception.
+        // With `None` as the peer's directory, `check_enrolment` admits only a peer that the roster lists.
         let is_enrolled = self.directory().is_some();
         is_enrolled && self.check_enrolment(node, incarnation, None).is_ok()
     }
 
-    /// Waits until the roster binds the id of a connected peer to another incarnation, and returns that error.
+    /// Waits until the roster lists a connected peer with another incarnation, and returns that error.
     pub(crate) async fn incarnation_mismatch(&self, node: NodeId, incarnation: u64) -> Error {
         let contradicts_peer = |roster: &Roster| roster.contradicts(node, incarnation);
         let mut rosters = self.roster.subscribe();

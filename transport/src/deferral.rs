@@ -3,11 +3,14 @@
 //! The sender marks each message as *urgent* or *deferred*. A *frame* is a batch of messages from the connection's send queue. An
 //! urgent message causes a frame to be sent at once. A deferred message waits for at most [`DELAY`], in one of two places:
 //!
-//! - It is **held** outside the send queue if it makes the peer sync its log, so that an unrelated frame does not take it along. A
-//!   later data message (an append or a proposal) of the same Raft group is held too, to keep their order.
-//! - Otherwise it is **queued**. It does not cause a frame at once, but is sent with the next one.
+//! - A message that makes the peer sync its log is **held** outside the send queue. In the queue, it would leave with any urgent
+//!   heartbeat, and cost an fsync of its own. A later append or proposal of the same Raft group is held too, to keep their order.
+//! - Any other message is **queued**. It does not cause a frame at once, but is sent with the next one.
 //!
-//! An urgent message releases all held messages into the queue if it makes the peer sync anyway, or if its group has a held message.
+//! An urgent message *releases* all held messages into the queue in two cases:
+//!
+//! - The urgent message makes the peer sync anyway.
+//! - The urgent message belongs to the same group as a held message.
 //!
 //! The connection is *idle* if it has had no deferred message for [`DELAY`]. The first deferred message on an idle connection is
 //! sent at once, because another one is unlikely to follow in time.
@@ -39,8 +42,7 @@ pub(crate) struct Deferral {
     held_since: Option<Instant>,
     /// When the oldest deferred message in the send queue was deferred.
     queued_since: Option<Instant>,
-    /// When the last message was deferred, or `None` if the connection is idle. The timer clears it after `DELAY`, which is why
-    /// [`Self::deadline`] includes it.
+    /// When the last message was deferred, or `None` if the connection is idle. [`Self::on_timer`] clears it after `DELAY`.
     last_deferred_at: Option<Instant>,
     /// Whether the send queue has a message that cannot wait.
     is_due: bool,
@@ -54,6 +56,7 @@ impl Deferral {
 
     /// Returns the time at which the connection's task must call [`Self::on_timer`]. A later message never makes that time earlier.
     pub fn deadline(&self) -> Option<Instant> {
+        // `last_deferred_at` is included so that the timer also detects an idle connection.
         let times = [self.held_since, self.queued_since, self.last_deferred_at];
         times.into_iter().flatten().min().map(|since| since + DELAY)
     }

@@ -13,19 +13,16 @@
 //! 2. A link of 100 Mbit/s needs 5 s for them.
 //! 3. The heartbeats behind them arrive too late, and every group that this node leads elects another leader.
 //!
-//! An idle group can *quiesce*: it stops its heartbeats and election timers. A *wake-up call* is the message that ends this state,
-//! and it is sent only once. A full control lane therefore still accepts one wake-up call of each group. Otherwise:
-//!
-//! 1. A leader quiesces its followers.
-//! 2. It steps down while the lane to one of them is full, and the wake-up call is dropped.
-//! 3. That follower stays quiesced, although the group has no leader.
-//!
 //! Raft tolerates reordered messages as it tolerates lost ones. The queue nevertheless keeps each group's appends in order. A follower
 //! would reject an append that has overtaken another, and the leader would have to resend both.
 //!
-//! Within the data lane, all groups share one queue of small messages. A large message starts a separate queue for its group, a
-//! *backlog*. The group's later data messages, small or large, join that backlog until it is empty. A frame takes from the shared queue
-//! first, and then a limited share from the backlogs, round robin. Large messages thus delay another group's append by at most one share.
+//! The data lane has two parts, so that one group's large messages do not hold up the other groups:
+//!
+//! - All groups share one queue of *small* messages.
+//! - A large message starts a separate queue for its group, a *backlog*. The group's later data messages, small or large, join that
+//!   backlog until it is empty.
+//!
+//! A frame takes control messages first, then small messages, and then a limited number of bytes from the backlogs, round robin.
 
 mod lane;
 
@@ -40,7 +37,8 @@ use crate::config::Config;
 
 /// A message of at least this size starts a backlog for its group.
 const LARGE_BYTES: usize = 64 << 10;
-/// The backlogs' share of a frame. A frame takes no further message from them once it holds this many of their bytes.
+/// A frame takes no further message from the backlogs once it holds this many of their bytes. This limits the time for which large
+/// messages delay another group's append.
 const BACKLOG_FRAME_BYTES: usize = 256 << 10;
 
 /// The queued messages for one peer.
@@ -84,30 +82,33 @@ struct Backlogs {
 #[derive(Debug, Clone, Copy)]
 struct Turn {
     group: GroupId,
-    /// The number of small messages that had been pushed to [`Queue::small`] when the backlog began. Some of them may belong to
-    /// this group and must not be overtaken, so the backlog waits until that many have been popped.
-    small_ahead: u64,
+    /// The number of messages that had ever been pushed to [`Queue::small`] when the backlog began. Some of them may belong to this
+    /// group, and must not be overtaken. For example, with 10 popped and 3 still queued, the backlog waits until `small.popped` is 13.
+    small_pushed_before: u64,
 }
 
 impl Backlogs {
-    /// Appends a message to its group's backlog. `small_ahead` is used only if the message starts that backlog.
-    fn push(&mut self, item: Item, bytes: usize, small_ahead: u64) {
+    /// Appends a message to its group's backlog. `small_pushed_before` is used only if the message starts that backlog.
+    fn push(&mut self, item: Item, bytes: usize, small_pushed_before: u64) {
         let backlog = self.by_group.entry(item.group).or_default();
         if backlog.items.is_empty() {
             let group = item.group;
-            self.turns.push_back(Turn { group, small_ahead });
+            self.turns.push_back(Turn {
+                group,
+                small_pushed_before,
+            });
         }
         backlog.push(item, bytes);
         self.bytes += bytes;
     }
 
     /// Takes the oldest message of the backlog whose turn it is, and returns it with its size. `small_popped` is the number of small
-    /// messages that have been popped so far. Returns `None` while that backlog waits for earlier small messages (`small_ahead`).
+    /// messages that have been popped so far. Returns `None` while that backlog waits for earlier small messages (`small_pushed_before`).
     fn pop(&mut self, small_popped: u64) -> Option<(Item, usize)> {
         let turn = *self
             .turns
             .front()
-            .filter(|turn| turn.small_ahead <= small_popped)?;
+            .filter(|turn| turn.small_pushed_before <= small_popped)?;
         self.turns.pop_front();
         let backlog = self.by_group.get_mut(&turn.group)?;
         let (item, bytes) = backlog.pop()?;
@@ -140,6 +141,13 @@ impl Fifo {
 
 impl Queue {
     /// Appends a message to its lane.
+    ///
+    /// A full control lane still accepts one *wake-up call* of each group. An idle group can *quiesce*: it stops its heartbeats and
+    /// election timers. The wake-up call ends that state, and is sent only once. Dropping it would allow this sequence:
+    ///
+    /// 1. A leader quiesces its followers.
+    /// 2. It steps down while the lane to one of them is full, and the wake-up call is dropped.
+    /// 3. That follower stays quiesced, although the group has no leader.
     ///
     /// # Errors
     /// The lane is full, and the message is dropped. Raft resends it.
@@ -176,7 +184,7 @@ impl Queue {
     }
 
     /// Takes about one frame of messages: control messages up to `frame_bytes`, then the small data messages that still fit, and then
-    /// the backlogs' share. At least one data message is included if any is queued, so control messages cannot starve data.
+    /// messages from the backlogs. At least one data message is included if any is queued, so control messages cannot starve data.
     pub fn take(&mut self, frame_bytes: usize) -> Vec<Item> {
         let mut taken = Vec::new();
         self.take_into(&mut taken, frame_bytes);
@@ -206,11 +214,11 @@ impl Queue {
         let backlogs = &mut self.backlogs;
         let skips_backlogs = backlogs.bytes > 0 && took_small && !backlogs.skipped_last_frame;
         backlogs.skipped_last_frame = skips_backlogs;
-        // The backlogs' share is added to the messages above. The minimum of 1 admits one message even if `frame_bytes` is 0.
-        let backlog_share = frame_bytes.clamp(1, BACKLOG_FRAME_BYTES);
+        // The backlogs have a byte limit of their own, in addition to `total`. The minimum of 1 always admits one message.
+        let backlog_limit = frame_bytes.clamp(1, BACKLOG_FRAME_BYTES);
         let mut backlog_total = 0;
         while !skips_backlogs
-            && backlog_total < backlog_share
+            && backlog_total < backlog_limit
             && let Some((item, bytes)) = backlogs.pop(self.small.popped)
         {
             backlog_total += bytes;

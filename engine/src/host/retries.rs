@@ -53,7 +53,7 @@ impl<M: StateMachine> Host<M> {
             match timeout_at(deadline, self.inner.run_client_call(group, propose)).await {
                 Ok(Err(
                     ProposeError::Refused(Refusal::NoLeader | Refusal::Transferring)
-                    | ProposeError::Replaced,
+                    | ProposeError::Replaced, // a newer leader has overwritten the entry
                 )) if Instant::now() + RETRY_MAX < deadline => backoff.pause().await,
                 Ok(result) => return result,
                 Err(_) => return Err(ProposeError::Unknown),

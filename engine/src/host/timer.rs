@@ -63,6 +63,7 @@ impl<M: StateMachine> Inner<M> {
                 continue;
             }
             let commands = self.parts.machine.on_time(&self.leading);
+            // Consecutive commands of the same group share one read index request.
             for group_commands in
                 commands.chunk_by(|(group, _), (next_group, _)| group == next_group)
             {
@@ -114,7 +115,7 @@ impl<M: StateMachine> Inner<M> {
     fn propose_confirmed(&self, confirmed: &mut UnconfirmedCommands) {
         let has_leadership_changed = match self.leading.since(confirmed.group) {
             Some(leading_since) => leading_since > confirmed.requested_at,
-            None => confirmed.was_leading, // this node does not lead now
+            None => confirmed.was_leading, // this node does not lead, which is a change only if it led before
         };
         if has_leadership_changed {
             return;

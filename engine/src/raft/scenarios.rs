@@ -81,8 +81,8 @@ impl Group {
         self.retained_hard_state()
     }
 
-    /// Returns the index of a configuration that does not count this replica as a member, if a peer has reported one. Such a
-    /// configuration lists this node with another data directory, for example because its disk was wiped.
+    /// Returns the index of a configuration that lists this node with another data directory, if a peer has reported one. That happens
+    /// after the node's disk was wiped. The replica is then *uncounted*: the group does not count it as a member.
     #[doc(hidden)]
     pub fn reported_uncounted_index(&self) -> Option<Index> {
         self.report_of_other_incarnation()
@@ -130,6 +130,7 @@ impl Group {
         };
         let own = |id| (id == self.node).then(|| self.log.durable());
         let matched = |id| leader.peers.get(&id).map(|peer| peer.matched).or(own(id));
+        // `replicated` is the highest index that a quorum holds. A joint configuration needs a quorum in both of its halves.
         let replicated = joint_index(self.configuration.halves(), |id| {
             matched(id).unwrap_or_default()
         });
@@ -139,7 +140,8 @@ impl Group {
     }
 
     /// Forgets the leader, so that the replica votes at once and forwards no proposals.
-    /// It has no effect on a leader. It also has none with lease reads, which rely on the follower's promise not to vote.
+    ///
+    /// The call has no effect on a leader. It also has no effect with lease reads, which rely on the follower's promise not to vote.
     fn on_forget_leader(&mut self) {
         let keeps_leader =
             matches!(self.role, Role::Leader(_)) || self.limits.reads != ReadMode::Index;

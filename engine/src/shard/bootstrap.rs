@@ -3,6 +3,8 @@
 //! These calls create only this node's replica, on the shard (event loop) that runs the group. Each replica has a *description*,
 //! which is its metadata in the log: its membership, and whether it is a member or still joining.
 //!
+//! A replica can *rejoin* after its disk was wiped or rolled back: it is deleted, and an empty replica joins the group in its place.
+//!
 //! The caller gets its response when the replica's first write is durable. Repeating a bootstrap call is not an error.
 
 use super::{AdminResponse, BootstrapReply, Loaded, Shard};
@@ -26,13 +28,14 @@ impl<P, R> Shard<P, R> {
             return;
         }
         if self.membership_of(group).is_some() {
-            // The check has shown that the call repeats the one that created the group. It succeeds once all writes so far are durable.
+            // The group exists and `check_bootstrap` has passed, so this call repeats the one that created the group. The first call's
+            // write may still be pending, so the reply waits until all writes so far are durable.
             self.repeated_bootstraps.push(reply);
             return;
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
-        // The replica replaces no earlier one, so it inherits no vote and does not rejoin.
+        // The replica replaces no earlier one, so its term and vote are empty, and `rejoins_as` is `None`.
         self.create(group, description, HardState::default(), None, Some(reply));
     }
 
@@ -59,7 +62,6 @@ impl<P, R> Shard<P, R> {
             },
         };
         description.membership.record_founders();
-        // As in a bootstrap, the replica inherits no vote and does not rejoin.
         self.create(group, description, HardState::default(), None, Some(reply));
         self.with_replica(group, |replica, turn| {
             replica.record_snapshot(snapshot.clone());
@@ -69,8 +71,7 @@ impl<P, R> Shard<P, R> {
 
     /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
     ///
-    /// `rejoins_as` is set if the new replica replaces one whose disk was wiped or rolled back. It is the role and address with
-    /// which the new replica asks to join.
+    /// `rejoins_as` is set only for a rejoin. It is the role and address with which the new replica asks to join.
     pub(super) fn create(
         &mut self,
         group: GroupId,
@@ -87,8 +88,8 @@ impl<P, R> Shard<P, R> {
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
         };
-        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. `loaded` describes a replica that has
-        // applied nothing and has no snapshot.
+        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has applied nothing. The last three
+        // fields of `loaded` describe its snapshots, and it has none.
         let loaded = Loaded {
             description,
             applied: Index::ZERO,
@@ -104,8 +105,8 @@ impl<P, R> Shard<P, R> {
         self.creation_writes.push((write, reply));
     }
 
-    /// Returns the group's membership, if this node has a replica of the group. That includes a replica that is being deleted in order
-    /// to *rejoin*: to join again as an empty replica, after its disk was wiped or rolled back.
+    /// Returns the group's membership, if this node has a replica of the group. That includes a replica that is being deleted for a
+    /// rejoin.
     fn membership_of(&self, group: GroupId) -> Option<&Membership> {
         let existing = self
             .groups

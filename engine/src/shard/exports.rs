@@ -13,19 +13,10 @@
 //! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
 //!    It is exported, and then follows its group again.
 //!
-//! The replica's Raft logic (the field `raft`) shows which kind of export is pending. An application that embeds the engine may not
-//! support exports, which changes the outcome:
+//! In cases 1 and 2, the waiting replica is in `Phase::Exporting`. In case 3, its `raft.needs_export()` is true.
 //!
-//! | Cases | Sign of a pending export | Outcome | Outcome if exports are not supported |
-//! |---|---|---|---|
-//! | 1 and 2 | `Phase::Exporting`, and `membership_after_export()` is `Some` | Deletion | Deletion, once `Leave` is called |
-//! | 3 | `needs_export()` is true | The replica follows its group. | The replica follows its group at once. |
-//!
-//! Two names recur in the code:
-//!
-//! - A `Withdrawal` is the reason why a replica with intact data does not serve. `Withdrawal::Kept` means "kept for an export".
-//! - `reported_membership` is the group's membership according to the peers. The node keeps it after the deletion, as the record of
-//!   the removal.
+//! An application that embeds the engine may not support exports. The replica is then deleted without an export when `Leave` is
+//! called (cases 1 and 2), or follows its group at once (case 3).
 
 use bytes::Bytes;
 
@@ -45,6 +36,9 @@ impl<P, R> Replica<P, R> {
     ///
     /// The replica is deleted, but is exported first if it may hold the last copy of a write. A witness (a voter without data) is
     /// never exported.
+    ///
+    /// `reported_membership` is the group's membership according to the peers. The node keeps it after the deletion, as the record
+    /// of the removal.
     pub(super) fn delete_or_keep_for_export(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -74,6 +68,7 @@ impl<P, R> Replica<P, R> {
         turn: &mut Turn<P, R>,
         reported_membership: Membership,
     ) {
+        // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means "kept for an export".
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
         self.fail_requests_before_export(turn);
@@ -97,8 +92,9 @@ impl<P, R> Replica<P, R> {
     /// 3. The former leader applies its whole log, and reports success for a write that the group does not have.
     pub(super) fn fail_requests_before_export(&mut self, turn: &mut Turn<P, R>) {
         self.fail_requests(turn, &ReadError::Stateless(self.group));
-        // Proposals that are already in the log wait for their results in the group's `ApplyState`. Attaching an empty `ApplyState`
-        // fails them. A replica that is moving to another shard has no `ApplyState`, and repeats this call when it gets that state back.
+        // Proposals that are already in the log wait for their results in the group's `ApplyState`. `Attach` replaces that state with an
+        // empty one, which fails them. A replica that is moving to another shard has no `ApplyState`, and repeats this call when it
+        // gets that state back.
         if !self.is_moving() {
             let task = ApplyTask::Attach(self.group, ApplyState::default());
             turn.out.apply.push(task);
@@ -134,8 +130,8 @@ impl<P, R> Replica<P, R> {
             turn.supervision.pending_exports.lock().remove(&self.group);
         }
         if self.failure().is_none() {
-            // The replica is not stopped. A snapshot may have been restored during the export, when the replica was not allowed to
-            // announce that it can serve. The announcement is therefore made here.
+            // A replica normally announces that it can serve when it has restored a snapshot. A pending export suppresses that
+            // announcement, so it is made here.
             self.announce_ready(turn);
         }
     }
@@ -161,16 +157,10 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Checks for three situations, and handles the first that applies:
-    /// - The replica awaits its export and deletion. If the node supports no exports, a waiting `Leave` call deletes the replica.
-    /// - The replica is in conflict. It stops serving.
-    /// - A conflict has ended, but the replica still may not serve: it is *uncounted*, or is rejoining its group. The new reason
-    ///   replaces `Withdrawal::Conflict`.
-    ///
-    /// A replica is uncounted if its node's disk was wiped after the group had recorded that disk's id. The group then does not count
-    /// the replica as a member.
+    /// Acts on a conflict, on the end of a conflict, or on a `Leave` call that waits for an export. It does nothing for a healthy replica.
     pub(super) fn handle_conflict_or_waiting_leave(&mut self, turn: &mut Turn<P, R>) {
         if let Some(reported_membership) = self.raft.membership_after_export() {
+            // The replica awaits its export and deletion. If the application supports no exports, a waiting `Leave` call deletes it.
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
             if is_leaving && !turn.supervision.exports_enabled() {
@@ -181,12 +171,14 @@ impl<P, R> Replica<P, R> {
         } else if self.withdrawal() == Some(Withdrawal::Conflict)
             && self.is_uncounted_or_rejoining()
         {
+            // The conflict has ended, but the replica still may not serve. Either it is rejoining its group, or it is *uncounted*: its
+            // disk was wiped, so the group does not count it as a member. That reason replaces `Withdrawal::Conflict`.
             self.stop_serving(turn, self.withdrawal_during_rejoin());
         }
     }
 
     /// Stops serving because of a conflict. If the replica has no client data and the node is configured to rejoin automatically,
-    /// the node deletes the replica, and joins the rival's history with a new one.
+    /// the node also deletes the replica. A new, empty replica then joins the rival's copy of the group.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
         // If this node's wiped disk has caused the conflict, the operator is told about the disk instead of the conflict.
         let reason = if self.raft.rivals_show_disk_was_wiped() {

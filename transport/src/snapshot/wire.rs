@@ -297,7 +297,7 @@ fn put_offer(out: &mut BytesMut, offer: &Offer) {
 
 fn take_offer(body: &mut Bytes) -> Result<Offer, Error> {
     let (bytes, checksum) = (codec::u64(body)?, codec::u32(body)?);
-    let item = codec::decode(body, &mut Bytes::new())?;
+    let item = codec::decode(body, &mut Bytes::new())?; // the empty buffer would supply log entries, and an offer has none
     let Message::InstallSnapshot { snapshot } = item.message else {
         return Err(Error::Malformed("an offer of something else"));
     };

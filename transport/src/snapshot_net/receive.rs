@@ -98,8 +98,8 @@ async fn receive_frames(
         let mut response;
         (incoming, response) = on_blocking_thread(shared, incoming, work).await?;
         bytes_received.get_or_create(&label).inc_by(bytes);
-        // `response.then` is the step that follows the reply. It is `Finish` after the last chunk, which therefore gets two replies:
-        // one at once, and one after `finish` has verified and stored the file.
+        // A frame normally gets at most one reply. The last chunk gets two, because its `response.then` (the next step) is `Finish`:
+        // one reply at once, and one after `finish` has verified and stored the file.
         while let Some(reply) = &response.reply {
             send_frame(shared, writer, reply).await?;
             if response.then != Then::Finish {

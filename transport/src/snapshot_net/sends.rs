@@ -1,11 +1,12 @@
 //! Schedules a node's outgoing snapshots, and reports the start and the outcome of each send to the engine (the *observer*).
 //!
-//! A *send* is the transfer of one snapshot to one peer. Its id has the type `Travelling`, and consists of the group, the peer and
-//! the snapshot's index. A send waits in a queue until one of a limited number of *slots* is free, and then runs. It is *open*
-//! while it is queued or running.
+//! A *send* is the transfer of one snapshot to one peer. Its id, a `Travelling`, consists of the group, the peer and the snapshot's
+//! index. A send has these steps:
 //!
-//! The observer receives events of the type `SnapshotSending`. `Started` is the start, and each other variant is an outcome.
-//! A send's [`Reporter`] decides when an event is reported. Its [`EventSink`] calls the observer, and lets only one outcome through.
+//! 1. [`Sends::send`] registers the send as *open*, and queues it as a [`Job`].
+//! 2. [`Sends::work`] starts the job when one of a limited number of *slots* is free.
+//! 3. The job passes its events (`SnapshotSending`) to its [`Reporter`]: `Started`, and then an *outcome*, which is any other variant.
+//! 4. The job ends, and drops the reporter. The drop unregisters the send, and reports the outcome to the observer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -86,6 +87,7 @@ impl EventSink {
     fn notify(&self, event: SnapshotSending) {
         let mut last_event = self.last_event.lock();
         let label = label(self.travelling.to);
+        // An event counts only if the send has no outcome yet, that is, if `last_event` is `None` or `Started`.
         let outcome_counter = match (*last_event, event) {
             (None, SnapshotSending::Started) => None,
             (None | Some(SnapshotSending::Started), SnapshotSending::Completed) => {
@@ -111,8 +113,8 @@ impl EventSink {
 }
 
 impl Reporter {
-    /// Reports `Started` at once. An outcome is only stored: the drop first removes the send from [`OpenSends`], and then reports it.
-    /// The group can therefore react to the outcome by queuing its next snapshot for the peer.
+    /// Reports `Started` at once, but keeps an outcome until the reporter is dropped. The send is then no longer open, so the group can
+    /// react to the outcome by queuing its next snapshot for the peer.
     pub fn on_event(&mut self, event: SnapshotSending) {
         match event {
             SnapshotSending::Started => self.sink.notify(event),
@@ -139,7 +141,7 @@ impl Drop for Reporter {
     fn drop(&mut self) {
         let Travelling { group, to, .. } = self.sink.travelling;
         let mut open = self.sends.open.lock();
-        // A send is not registered if its group already has an open send to the peer. The entry of that earlier send must stay.
+        // The entry may belong to an earlier send of this group to this peer, which kept this send from registering. It must then stay.
         let is_own = |sink: &Arc<EventSink>| Arc::ptr_eq(sink, &self.sink);
         if open.sinks.get(&(to, group)).is_some_and(is_own) {
             open.sinks.remove(&(to, group));

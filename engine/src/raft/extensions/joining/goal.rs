@@ -3,15 +3,21 @@
 //! The caller of the Raft core sets a [`DesiredMembership`]. The replica then sends a request every half election timeout, until the
 //! applied membership matches. Each request is idempotent, so a lost request or a change of leader needs no special handling.
 //!
-//! Terms:
+//! A join has these steps:
 //!
-//! - A replica is **joining** from its creation until it installs its first snapshot. Its join is **pending** for longer: until the
-//!   node has the requested role and address. For example, a learner that awaits its promotion is not joining, but its join is pending.
-//! - A joining replica has an empty log, so it cannot recognise a candidate that lacks committed entries. It therefore requests a
-//!   recent commit index, its **barrier**, and never votes without one ([`crate::raft::extensions::barrier`]).
-//! - A **witness** is a voter that stores no data. It is added as a voter at once, while any other node starts as a learner.
-//! - An **incarnation** is the random id of a node's data directory, which changes when the disk is wiped. A node is **wiped** while
-//!   the group still records an earlier incarnation of it. The leader removes that incarnation before it adds the node again.
+//! 1. The node creates an empty replica. That replica is **joining** until step 4.
+//! 2. The replica asks the leader for a recent commit index, its **barrier** ([`crate::raft::extensions::barrier`]). It never votes
+//!    without one, because an empty log cannot reveal a candidate that lacks committed entries.
+//! 3. The replica sends `Join`, and the leader adds the node as a learner.
+//! 4. The replica installs its first snapshot.
+//! 5. The replica sends `Join` again, and the leader promotes it. The join is **pending** until the node has the requested role and
+//!    address.
+//!
+//! Two kinds of node differ from these steps:
+//!
+//! - A **witness** is a voter that stores no data. Step 3 adds it as a voter, so it needs no promotion.
+//! - A **wiped** node has lost its data directory, but the group still records that directory's random id, its **incarnation**. The
+//!   leader removes the earlier incarnation before it adds the node again.
 //!
 //! A node that has left a group returns only by joining: it refuses to bootstrap that group id again. Its new replica starts with the
 //! term and vote of the earlier one, if the node still stores them.
@@ -167,18 +173,13 @@ impl Group {
             && !self.group_has_other_incarnation()
     }
 
-    /// Sends a join request, and a barrier request if one is needed. The order of the two depends on the node:
+    /// Sends a join request, and a barrier request if the replica needs a barrier. Both are normally sent at once. The exceptions are:
     ///
-    /// | The node | It requests its barrier | It sends `Join` |
-    /// |---|---|---|
-    /// | A new non-witness | At once | At once |
-    /// | A wiped non-witness | After the group has removed its earlier incarnation | At once |
-    /// | A new witness | At once | When its barrier is durable |
-    /// | A wiped witness | At once, because it is a voter as soon as it is added again | At once |
-    ///
-    /// A wiped witness cannot wait for its barrier, because a leader of an earlier release would not respond to the barrier request.
-    ///
-    /// A leader asks only to change its own address, and handles that request itself.
+    /// - A new witness sends `Join` only when its barrier is durable. A wiped witness does not wait for its barrier, because a leader
+    ///   of an earlier release would not respond to its barrier request.
+    /// - A wiped node requests its barrier only after the group has removed its earlier incarnation. A wiped witness does not wait for
+    ///   that removal, because it is a voter as soon as it is added again.
+    /// - A leader sends nothing. It asks only to change its own address, and handles that request itself.
     fn send_join_request(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,
@@ -199,7 +200,8 @@ impl Group {
         // A witness without a barrier does not vote, and this flag tells the leader so. A learner has no vote, and needs no such flag.
         let lacks_barrier = wants_witness_role && self.awaits_barrier();
         let is_wiped = self.group_has_other_incarnation();
-        if self.awaits_barrier() && (wants_witness_role || !is_wiped) {
+        let may_request_barrier = wants_witness_role || !is_wiped;
+        if self.awaits_barrier() && may_request_barrier {
             self.request_barrier(peers.clone());
         }
         let Some(to) = self.next_recipient(self.leader, &peers) else {
@@ -213,8 +215,8 @@ impl Group {
         if !is_new_witness {
             return self.send(to, join);
         }
-        // Once the witness is added, the group may have no quorum without it, and could then confirm no barrier. The barrier must
-        // therefore be on the disk before `Join` is sent.
+        // The leader needs a quorum to issue a barrier. Once the witness is added, that quorum may depend on the witness, which cannot
+        // take part without a barrier. The barrier must therefore be on the disk before `Join` is sent.
         if self.awaits_barrier() {
             // Only the leader can supply the barrier, and it may not be among `peers`. The response to this request lists all members.
             self.send(to, Rpc::MembershipRequest);
@@ -248,8 +250,8 @@ impl Group {
         // The leader refuses the change if the membership has changed after `expected_index`. A delayed request thus cannot remove a
         // node that has rejoined since.
         let expected_index = if self.is_joining() {
-            // The stored membership may be that of an earlier replica on this node, so an index from the leader is used instead. The
-            // fallback of zero is the strictest value: the leader then refuses the change if the membership has ever changed.
+            // A joining replica may still store the membership of an earlier replica on this node, so it uses the index that the leader
+            // has reported. Without a report it uses zero, and the leader refuses the change if the membership has ever changed.
             self.lifecycle.leader_reported_index().unwrap_or_default()
         } else {
             self.membership.index
@@ -261,7 +263,7 @@ impl Group {
         if matches!(self.role, Role::Leader(_)) {
             self.leave_as_leader(&change);
         } else if let Some(leader) = self.leader {
-            self.forward_conf_change(leader, NO_REQUEST, change);
+            self.forward_conf_change(leader, NO_REQUEST, change); // no client waits for the outcome
         }
     }
 
@@ -281,7 +283,7 @@ impl Group {
         if leader.transferee.is_some() || !self.may_append_conf_change() {
             return;
         }
-        // The filter accepts each peer. `rotation` would vary the choice among equally good peers, but there is only one attempt.
+        // The transferee is the most up-to-date peer that may lead. `rotation` only breaks ties differently in repeated attempts.
         let transferee = self.best_transferee(/* rotation */ 0, |_| true);
         let goal = self.lifecycle.membership_goal_mut();
         // Only the first call that gets here tries a transfer. Without a goal, none is tried.
