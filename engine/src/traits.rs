@@ -167,7 +167,7 @@ pub trait Log: Send + Sync + 'static {
         false
     }
 
-    /// Whether this group's entries may use the reserved space of a full disk. They may if every quorum of the group needs this replica.
+    /// Whether this group's entries may use the reserved space of a full disk. That is allowed if every quorum needs this replica.
     /// Without the reserve, such a group could not even commit the entries that free space.
     #[doc(hidden)]
     fn has_reserve_for(&self, _group: GroupId) -> bool {

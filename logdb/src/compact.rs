@@ -3,7 +3,7 @@
 //! The log of all groups is a sequence of *segment* files. It is written in *batches*, each with a header and a sequence number.
 //! A record is *live* until a later one supersedes it: a truncation, a log compaction, a group's removal or a newer hard state.
 //! A segment is *dead* when it has no live record. Each batch header names the oldest segment that is still needed, and thereby
-//! declares all older segments unneeded.
+//! declares all older segments unneeded. A segment is *freed*, which means that its file is reused or deleted, only after that.
 //!
 //! The *compactor* does this garbage collection. Its work is distinct from Raft's *log compaction*, by which one group discards its old
 //! entries. The log's background thread runs it in *turns*, which are steps of bounded size. Each turn does the following:
@@ -13,19 +13,20 @@
 //!    Entries are moved in *blocks*, which are the runs of one group's entries that were stored together.
 //! 3. It starts an empty batch if a dead segment still waits for a header to declare it unneeded.
 //!
-//! Invariants:
+//! # When a segment is freed
+//!
 //! - **Only the oldest segment is freed**, so a record never leaves the log before the records that it supersedes. Otherwise:
 //!   1. segment 4 truncates entries of segment 3;
-//!   2. segment 4 is recycled first;
+//!   2. segment 4 is freed first;
 //!   3. a restart finds the entries of segment 3 again, which undoes a conflict that Raft had resolved (Atomix's issue 553).
 //! - **A segment is dead only when all records that supersede its own are durable.** Otherwise:
-//!   1. a group's removal is queued, and the segment is recycled;
+//!   1. a group's removal is queued, and the segment with its entries is freed;
 //!   2. the node crashes before the removal is synced;
 //!   3. the group exists, but has lost its entries.
-//! - **A segment's file is reused or deleted only after a durable header has declared it unneeded.** Recovery therefore knows which
+//! - **A segment is freed only after a durable header has declared it unneeded.** Recovery therefore knows which
 //!   segments must exist, without a manifest. Otherwise:
 //!   1. the file of a needed segment is lost;
-//!   2. recovery assumes that it was recycled;
+//!   2. recovery assumes that it was freed;
 //!   3. the node votes with an incomplete log.
 //! - **A second durable header must confirm that declaration.** Recovery cannot distinguish a corrupt last batch from a torn write,
 //!   so it discards that batch. With a single header:
@@ -34,6 +35,9 @@
 //!   3. the previous header requires segment 3, so the log can be neither opened nor repaired.
 //! - **A segment with readers is deleted instead of reused.** The readers' bytes stay valid, and occupy disk space until they
 //!   are dropped.
+//!
+//! # When and how records are moved
+//!
 //! - **The victim is rewritten once the log is oversized**, so an idle group never pins disk space. The log is *oversized* when it
 //!   exceeds [`SPACE_FACTOR`] times its live bytes plus [`SPACE_SEGMENTS`] segments. An earlier rewrite would be wasted, because the
 //!   oldest segment nearly always dies by itself.
@@ -150,8 +154,8 @@ enum Round {
 }
 
 impl Round {
-    /// Returns the next state of a log that is oversized. `active` is the segment that is being written, and `live` is the log's
-    /// live bytes.
+    /// Returns the next state of a log that is oversized. `oldest` is the victim, `active` is the segment that is being written, and
+    /// `live` is the log's live bytes.
     fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
         match self {
             Self::NotNeeded => Self::Rewriting { last: active },
@@ -202,16 +206,16 @@ impl Compactor {
             let victim_last_batch = self.select_victim(&state);
             victim_last_batch.map(|last_batch| self.plan(&state, last_batch))
         };
-        // The batch with the moved records usually triggers the next turn. A search that has found nothing yet writes no such batch,
-        // so an unfinished search counts as progress, which makes the caller run another turn.
+        // An unfinished search counts as progress, so that the caller runs another turn. Usually the batch with the moved records
+        // would trigger that turn, but a search that has found nothing yet writes no batch.
         let is_search_unfinished = plan.is_some_and(|plan| {
             self.execute(&plan);
             self.cursor != Cursor::START
         });
-        // `put` runs the closure under the lock. It wakes the log's writer if the closure returns `Ok`.
+        // `put` runs the closure under the lock. `Ok` means that a batch is pending, and makes `put` wake the log's writer.
         let put_result = shared.state.put(|state| {
-            // `oldest_confirmed` is the oldest needed segment according to the second-newest durable header. Each segment before it
-            // has therefore been declared unneeded twice. `is_confirmed` means that this holds for all dead segments.
+            // The segments before `oldest_needed` are dead. Those before `oldest_confirmed` have also been declared unneeded by two
+            // durable headers. `is_confirmed` thus means that no dead segment waits for a further header.
             let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
             if state.pending.is_empty() && !is_confirmed && !state.closing {
                 // The dead segments wait for another header, and no batch is pending. An empty batch is started to carry one.
@@ -249,8 +253,9 @@ impl Compactor {
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
-            // `reclaiming` tracks the entries that groups have discarded by log compaction. They are reported when their segment is
-            // freed and that log compaction is durable. `awaits_durability` means that some entries wait only for the latter.
+            // `reclaiming` tracks the entries that groups have discarded by log compaction. The observer is told of them once their
+            // segment is freed and the log compaction is durable. `awaits_durability` means that the segment of some entries is freed,
+            // but their log compaction is not durable yet.
             if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }
@@ -282,7 +287,7 @@ impl Compactor {
         }
         let (used, live) = state.table.used_and_live_bytes();
         // A nearly full active segment means that the log will soon grow by another one, so the allowance is one segment smaller.
-        // It is not lowered earlier, because a later rewrite has fewer live records to move.
+        // The allowance shrinks only this late, because a later rewrite has fewer live records to move.
         let allowed_segments = SPACE_SEGMENTS - u64::from(is_active_nearly_full);
         let segment_bytes = self.shared.options.segment_bytes;
         let allowance = allowed_segments * segment_bytes;

@@ -101,8 +101,8 @@ pub(crate) struct Group {
     entry_bytes: u64,
     /// The newest batch that holds a dead block of the group, or 0 if there is none.
     newest_dead_batch: u64,
-    /// The last compacted entry that shares no block with a live entry. The entries up to it take no disk space once
-    /// `newest_dead_batch` is freed. For example, with the blocks 1..=5 and 6..=9, a compaction up to entry 7 sets this field to 5.
+    /// The last compacted entry that shares no block with a live entry. For example, with the blocks 1..=5 and 6..=9, a compaction up
+    /// to entry 7 sets this field to 5. The entries up to it take no disk space once the segment of `newest_dead_batch` is freed.
     last_dead_entry: LogIndex,
 }
 

@@ -14,9 +14,9 @@
 //!   3. the log acknowledges data that is not on disk.
 //! - The observer is notified of a batch only after its sync.
 //!
-//! Recovery cannot tell a corrupt last batch from a torn write, and discards it. The header of a later batch *proves* that a batch was
-//! durable, and recovery then reports the corruption instead. The log's *tail is unproven* while its last batch has data. An empty
-//! batch needs no proof.
+//! Recovery cannot tell a corrupt last batch from a torn write, and discards it. Once batch n + 1 exists, its header *proves* that
+//! batch n was durable, so recovery reports a corruption in batch n as an error. The log's *tail is unproven* while its last batch has
+//! data. An idle log therefore ends with an empty batch, which has nothing to lose.
 
 use std::io;
 use std::sync::Arc;
@@ -183,6 +183,7 @@ impl Writer {
             let (file, offset) = (state.table.active_file(), active.end);
             // `seal` completes the batch with its header and padding.
             let bytes = batch.seal(&header, generation);
+            // The cache keeps the recent batches readable, and returns a reference to the bytes.
             let bytes = state.cache.push(batch.sequence, bytes);
             (batch, header, bytes, file, offset)
         };
@@ -262,8 +263,9 @@ impl Writer {
             let mut state = self.shared.state.lock();
             state.table.place(batch.sequence, bytes);
             state.durable = batch.sequence;
-            // `oldest_published` is the oldest needed segment by the newest durable header, and `oldest_confirmed` by the header before.
-            // Only segments before `oldest_confirmed` are freed, because recovery may discard the newest batch as torn.
+            // Each header names the oldest segment that is still needed. `oldest_published` comes from the newest durable header, and
+            // `oldest_confirmed` from the header before it. Only segments before `oldest_confirmed` are freed, because recovery may
+            // discard the newest batch as torn.
             state.oldest_confirmed = state.oldest_published;
             state.oldest_published = oldest;
             state.is_tail_unproven = batch.has_items();

@@ -154,8 +154,8 @@ impl TcpTransport {
     #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
-        // `met_enrolled_peer_at` is set only while this node is not enrolled. Both reasons expire after the same period, which the
-        // module `twin` defines.
+        // `met_enrolled_peer_at` is the time of the last handshake in which the peer was enrolled and this node was not.
+        // `twin::is_recent` is reused for that time, so that both reasons expire after the same period.
         twin::was_detected_recently(common)
             || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
     }
@@ -380,7 +380,7 @@ impl Transport for TcpTransport {
             let shared = Arc::clone(&self.shared);
             let sending_snapshots = async move { shared.snapshots.work().await };
             self.shared.links.spawn(sending_snapshots);
-            // Each set of certificate files is reloaded periodically: the main one, and an optional one for dialling.
+            // One task periodically reloads the main certificate files. Another reloads the separate files for dialling, if any.
             if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
                 for files in certificates.current().dialling.iter().chain([certificates]) {
                     self.shared.links.spawn(Arc::clone(files).renew_forever());
@@ -561,7 +561,8 @@ async fn offer_standbys(shared: Arc<Shared>) {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
-        // `named` returns the members of this node's groups. Enrolment can enable standbys later, so each pass tests `has_standbys`.
+        // `named` returns the members of this node's groups. Each pass tests `has_standbys` again, because that can become true when
+        // this node is enrolled.
         let member_links = shared
             .links
             .named()

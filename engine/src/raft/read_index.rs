@@ -16,9 +16,9 @@
 //!
 //! # Follower reads
 //!
-//! A follower requests the read index from the leader. A request with the leader's term proves the same as an echo: the follower
-//! knew no newer term when its read had already begun. No round is therefore needed if that follower and the leader are a quorum, as
-//! in a group of three.
+//! A follower requests the read index from the leader. The follower sends that request after its read has begun. A request with the
+//! leader's term therefore proves the same as an echo: the follower knew no newer term at that time. No round is needed if that
+//! follower and the leader are a quorum, as in a group of three.
 //!
 //! # Leases
 //!
@@ -191,7 +191,7 @@ impl ReadRounds {
     /// - No round is open.
     /// - The peer has echoed a round that was sent after the latest activity. If none was sent since, it has echoed the last round.
     ///
-    /// Any round after the activity is enough. If a round trip exceeds the heartbeat interval, the newest round is never echoed in time.
+    /// The newest round is not required: if a round trip exceeds the heartbeat interval, a newer round always starts before the echo.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
         let first_round_after_activity = self.last_round_before_activity + 1;
         let needed = self.sent.min(first_round_after_activity);

@@ -146,6 +146,7 @@ impl<P, R> Replica<P, R> {
         }
         if self.raft.is_stopped() {
             // The replica has left its group during the move, and was stopped. Its waiting proposals could not be failed until now.
+            // A stopped replica is kept until its data is exported, hence the name of this method.
             self.fail_requests_before_export(turn);
         }
         self.mark_dirty(turn);

@@ -4,8 +4,8 @@
 //! - A **snapshot** writes the state to a file.
 //! - A **flush** makes a state machine that persists its own state write it to disk. No file is created.
 //!
-//! If a flushed state becomes corrupt, a peer sends a snapshot. A replica without a peer that could do so keeps a snapshot file of its
-//! own to rebuild its state from. That file is its **fallback**.
+//! A state that becomes corrupt must be rebuilt from a snapshot. A replica that saves by flushes gets that snapshot from a peer. A
+//! replica that has no such peer, or cannot flush, keeps a snapshot file of its own for this purpose. That file is its **fallback**.
 //!
 //! ```text
 //! enough entries are applied ─▶ a snapshot file is written, or the state is flushed ─▶ the log is compacted
@@ -19,8 +19,8 @@
 //! - A [`Turn`] is the context of one iteration of the event loop (the [`Shard`]), and collects its output.
 //! - A **witness** is a voter without state, whose entries have no payloads.
 //!
-//! A snapshot must have the membership as of its last entry. No save therefore starts while the core has a membership change that the
-//! state machine has not reached.
+//! A snapshot must have the membership as of its last entry. The core can apply a membership change before the state machine has
+//! reached that entry, and no save starts in between.
 
 use super::fetches::Fetches;
 use super::membership::{AppendedChange, changed_nodes};
@@ -115,7 +115,7 @@ impl Snapshots {
 /// Supplies the core with stored entries and snapshots.
 pub(super) struct ReplicaSource<'a> {
     pub group: GroupId,
-    /// The log's count of truncations and snapshot installations, by which stale reads are detected.
+    /// The log's count of truncations and snapshot installations. A background read that began at a lower count is stale.
     pub rewrites: u64,
     /// The reads of log entries that run in the background, and their results.
     pub fetches: &'a mut Fetches,
@@ -251,7 +251,7 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.min_index_for_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
             }
         }
-        // No snapshot for a peer has started. A replica that cannot save by a flush writes its fallback instead.
+        // No snapshot for a peer has started, so the replica saves for its own needs: by a flush if it can, and else by a new fallback.
         if is_flush_due {
             self.start_flush(turn, self.oldest_useful_snapshot_index());
         } else if is_compaction_due || self.lacks_fallback() {
@@ -262,7 +262,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether this is the only voter with data, and its log is compacted beyond its newest snapshot. It could not rebuild its state.
+    /// Whether nothing could rebuild this replica's state: no other voter has data, and the log is compacted beyond the newest snapshot.
     fn lacks_fallback(&self) -> bool {
         self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
     }
@@ -292,9 +292,9 @@ impl<P, R> Replica<P, R> {
     /// when the disk is almost full.
     fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // `account` tracks the disk's free space. Each priority of work has a `floor`: the space that such work must leave free.
-        // `Spare` has the highest floor, so it is refused first as the disk fills. Client writes (`Puts`) are refused `margin` bytes later.
-        // The disk counts as almost full if client writes have less than that margin left.
+        // `account` tracks the disk's free space. Each priority of work has a `floor`: the space that such work must leave free. The
+        // usual floors are 576 MiB for spare files and 320 MiB for client writes (`Puts`). The disk then counts as almost full when
+        // client writes have less than the difference, 256 MiB, left.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         let is_disk_almost_full = || !account.fits(Priority::Puts, margin);
         if turn.is_state_persistent && (self.lacks_fallback() || is_disk_almost_full()) {
@@ -340,7 +340,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Returns the lowest index at which a snapshot is useful. A snapshot is useful only if the log has all entries after it, so the
-    /// result is the last compacted index. The compaction of a pending `shorten_log` request counts as if it had already happened.
+    /// result is the last compacted index. If a `shorten_log` request is pending, the result is the index up to which it will compact.
     fn oldest_useful_snapshot_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
         // Without a request, `requested_end` is zero and has no effect.
@@ -424,8 +424,10 @@ impl<P, R> Replica<P, R> {
         turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
     }
 
-    /// Starts a queued snapshot again when a snapshot thread is free to write it, because the state may have advanced during the wait.
-    /// Returns whether the snapshot has started. `on_begin_snapshot` lists the steps.
+    /// Replaces a queued snapshot with one of the current state, and returns whether that one has started.
+    ///
+    /// A snapshot waits in a queue until a thread is free to write it, and the state may advance meanwhile. `on_begin_snapshot` lists
+    /// the steps.
     fn restart_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
         self.snapshots.is_save_running = false; // otherwise `start_snapshot` would do nothing
         self.start_snapshot(turn);
@@ -655,8 +657,8 @@ impl<P, R> Replica<P, R> {
         turn.out
             .answers
             .extend(superseded.map(AppendedChange::into_response));
-        // `encoded_description` is `description()`, which includes the membership, plus any pending rejoin of the group or export of the
-        // data. The write replaces all stored metadata, so it would otherwise erase those.
+        // The write replaces all of the replica's stored metadata. `encoded_description` therefore has more than `description()` with
+        // its membership: it also keeps the record of a pending rejoin of the group, or of a pending export of the data.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
@@ -708,7 +710,7 @@ impl<P, R> Shard<P, R> {
         });
     }
 
-    /// Handles step 2 in the writing of a snapshot:
+    /// Handles a snapshot thread's request for a group's current state. The request is step 2 in the writing of a snapshot:
     /// 1. `start_snapshot` queues the snapshot for the threads that write snapshot files.
     /// 2. One of those threads becomes free, and asks for the current state.
     /// 3. The thread gets a snapshot of the current state, or the task `Postpone` if none can start now.

@@ -4,7 +4,7 @@
 //! *loan*, because the account can take the space back. When the volume fills up, the account *recalls* the loan, and the file must
 //! be deleted.
 //!
-//! A loan's bytes therefore count as free for clients' writes (puts) and for log entries. Otherwise:
+//! Lent bytes count as free space when the node decides whether to accept clients' writes (puts) and log entries. Otherwise:
 //!
 //! 1. A wiped peer needs a snapshot of each group.
 //! 2. The files use up the leader's free space.
@@ -13,24 +13,25 @@
 //!
 //! # Granting
 //!
-//! Each [`Priority`] of work must leave some space free, which is its *floor*. The floor for log entries is the *reserve*. A file
-//! that is written for a peer may use part of the reserve, because a replica could otherwise never move off a full volume.
+//! Each [`Priority`] of work must leave some space free, which is its *floor*. The floor for log entries is called the *reserve*, and
+//! is usually 256 MiB. All sizes below assume that reserve, and scale with it.
 //!
-//! The sizes below are for the usual reserve of 256 MiB, and are proportional to it. A loan is *small* up to 8 MiB (1/32 of the
-//! reserve), and *large* above that. A loan is granted if any one of these rows allows it:
+//! A loan is *small* up to 8 MiB (1/32 of the reserve), and *large* above that. The fuller the volume, the fewer loans are granted:
 //!
-//! | Loans | Free space that they must leave |
+//! | Free space that would remain | Loans that are granted |
 //! |---|---|
-//! | Any number of loans | 352 MiB, the floor of [`Priority::Optional`] |
-//! | A single large loan for a [`Purpose::Transfer`] | 128 MiB, half of the reserve |
-//! | Small loans, up to 8 MiB together | 32 MiB, the floor of [`Priority::Freeing`] |
+//! | At least 352 MiB, the floor of [`Priority::Optional`] | All loans |
+//! | At least 128 MiB, half of the reserve | Small loans up to 8 MiB in total, and one large loan for a [`Purpose::Transfer`] |
+//! | At least 32 MiB, the floor of [`Priority::Freeing`] | Small loans up to 8 MiB in total |
+//!
+//! The last two rows reach into the reserve. Without them, a replica could never be copied off a full volume.
 //!
 //! The exception is a [`Purpose::NewFallback`], which must always leave 576 MiB, the floor of [`Priority::Spare`].
 //!
 //! # Recalling
 //!
 //! Large loans are recalled when free space falls below 96 MiB (3/8 of the reserve). Small loans are recalled too if they add up to
-//! more than 16 MiB. They can reach that sum through the table's first row.
+//! more than 16 MiB, which is possible if they were granted while space was ample.
 
 use std::sync::Arc;
 
@@ -43,7 +44,8 @@ use crate::types::GroupId;
 pub enum Purpose {
     /// A peer or an operator needs the file temporarily.
     Transfer,
-    /// A group's only voter keeps the file to recover from corruption. The voter then compacts its log, and deletes its previous file.
+    /// A group's only voter keeps the file to recover from corruption. The file also frees space, because the voter can then compact
+    /// its log and delete its previous file.
     Fallback,
     /// Like `Fallback`, but the log is already compacted beyond the voter's newest snapshot. Writing the file then frees no space, so
     /// it is done only while space is ample.
@@ -62,8 +64,8 @@ pub(super) struct Loan {
 
 /// Returns the bytes that count as free for puts and log entries.
 ///
-/// Lent bytes count as free, except when less than a quarter of the reserve is left. The recall starts earlier, at 3/8, so by then it
-/// has failed to free those bytes.
+/// Lent bytes count as free, because a recall can free them. The recall starts at 3/8 of the reserve. If free space still falls below
+/// 1/4 of the reserve, the recall has failed, and lent bytes no longer count as free.
 pub(super) fn free_bytes_with_loans(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -122,8 +124,8 @@ impl Account {
 
     /// Turns the loans for a group's complete files into ordinary used space, so that a replica can keep the files that it needs.
     ///
-    /// Ordinary used space does not count as free for puts. If the group's large files would therefore cause puts to be refused, the call
-    /// changes nothing and returns false. The caller must then delete those files.
+    /// The files then stop counting as free space. If the group's large files exceed the space that is left for puts, the call changes
+    /// nothing and returns false. The caller must then delete those files.
     pub fn end_loans(&self, group: GroupId) -> bool {
         let ledger = self.ledger.lock();
         let large_loans =
@@ -149,7 +151,7 @@ impl Account {
 
     /// Whether this claim is a loan that is recalled. The module's documentation has the rule.
     pub(super) fn is_claim_recalled(&self, ledger: &Ledger, record: &ClaimRecord) -> bool {
-        // The small loans are excessive above twice the limit of one small loan.
+        // The small loans are excessive if their sum exceeds twice the limit of one small loan, that is, if half of the sum is large.
         let are_small_loans_excessive = self.is_large(ledger.claims.totals().small_loan_bytes / 2);
         let is_recallable = self.is_large(record.bytes()) || are_small_loans_excessive;
         record.loan.is_some() && is_recallable && self.is_below_recall_threshold(ledger)
@@ -213,7 +215,7 @@ impl Account {
         Claim::new(self, ledger.claims.insert(bytes, Some(loan)))
     }
 
-    /// Changes each of a group's loans whose file is complete.
+    /// Calls `update` on each of a group's loans whose file is complete.
     fn update_finished_loans(&self, group: GroupId, update: impl Fn(&mut ClaimRecord)) {
         let mut ledger = self.ledger.lock();
         let finished = loans_of(&ledger, group).filter(|(_, record)| record.is_finished);

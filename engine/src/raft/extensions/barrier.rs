@@ -1,4 +1,4 @@
-//! The barrier: a log index that a candidate must have reached before a joining replica may vote for it.
+//! The barrier: a log index that a candidate must have reached to get the vote of a joining replica.
 //!
 //! A new replica is **joining** until it has installed its first snapshot from the leader. Its log is empty, so Raft alone would
 //! let it vote for any candidate. That is unsafe, because the same node id may have been a member before:
@@ -9,33 +9,30 @@
 //! 4. K returns with the old configuration, and asks J for its vote.
 //! 5. K and J are a quorum of that configuration. They elect K, and the entry is lost.
 //!
-//! J's node may have no record of its earlier replica, so J asks the group for a **barrier**, which has two parts:
+//! J's node may have no record of its earlier replica, so J asks the group for a **barrier**:
 //!
-//! - The **barrier's index** is the leader's commit index, which a quorum confirms as for a linearizable read (thesis §6.4). J asks
-//!   after it has created the new replica, so each committed entry that an earlier replica has acknowledged is at or below that index.
-//! - The **barrier's term** is the term in the response. The entry at the barrier's index may have a lower term.
-//!
-//! ```text
-//! joining replica ─ BarrierRequest ─▶ leader ─ a quorum without that replica confirms ─▶ BarrierResponse
-//! ```
+//! - J creates its new replica, and only then sends `BarrierRequest` (`request_barrier`).
+//! - The leader confirms its commit index with a quorum that excludes J, as for a linearizable read (`on_barrier_request`,
+//!   thesis §6.4). That index covers every committed entry that J's earlier replica has acknowledged.
+//! - J records the response (`on_barrier_response`). The commit index is the **barrier's index**, and the term of the response is
+//!   the **barrier's term**. The entry at the barrier's index may have a lower term.
 //!
 //! | A joining replica | Without a barrier | With a barrier |
 //! |---|---|---|
-//! | Grants a vote or a pre-vote | Never | If the candidate's log and its applied configuration both reach the barrier |
+//! | Grants a vote or a pre-vote | Never | If the candidate's log and its last applied configuration change both reach the barrier |
 //! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
 //! | Installs a snapshot | Never | If the snapshot reaches the barrier's index, or has a later term |
 //!
-//! A candidate's applied configuration reaches the barrier if the last configuration change that it has applied is at or after the
-//! barrier's index. In step 4, K's last applied change precedes the barrier, so J refuses K. The rules in the table end when the
-//! replica installs a snapshot. Raft's limit of one vote per term applies throughout.
+//! In step 4, suppose that K's last applied configuration change is at index 5, and that J's barrier is at index 20. J then refuses K.
+//! The rules in the table end when the replica installs a snapshot. Raft's limit of one vote per term applies throughout.
 //!
 //! # Restarts
 //!
 //! A joining replica keeps its barrier in memory, and requests a new one after a restart.
 //!
-//! The exception is a **witness**, a member that votes but stores no data. A witness is a voter as soon as it is added, so the group
-//! may then have no quorum without it, and could not confirm a second barrier. A new witness therefore first stores its barrier
-//! durably, and only then asks to join.
+//! The exception is a **witness**, a member that votes but stores no data. A witness is a voter as soon as it is added. From then
+//! on, the group may need the witness for a quorum, and could not confirm a new barrier after the witness restarts. A new witness
+//! therefore first stores its barrier durably, and only then asks to join.
 //!
 //! # Quarantined replicas
 //!
@@ -44,10 +41,9 @@
 //!
 //! # A barrier without a quorum
 //!
-//! A group that grows directly from one voter to two has no quorum without the new voter, so it cannot confirm that voter's
-//! barrier. The first voter is part of every quorum, however, so no configuration change can have been committed without it. That
-//! voter therefore **issues** a barrier on its own, whether or not it leads. The barrier is the index of the last configuration
-//! change that the voter has applied. The barrier's term is that of the voter's last committed entry.
+//! Suppose that a group grows directly from {A} to {A, B}. No quorum excludes B, so none can confirm B's barrier. However, A is part
+//! of every quorum, so A knows every committed configuration change. A therefore **issues** a barrier on its own, whether or not it
+//! leads. The barrier's index is that of A's last applied configuration change. The barrier's term is that of A's last committed entry.
 //!
 //! If no voter is part of every quorum, barriers need a quorum of replicas that can already vote. A leader refuses a configuration
 //! change that would leave no such quorum.
@@ -91,10 +87,10 @@ impl Barrier {
     ///
     /// If the first condition also required the barrier's term, the group could get stuck:
     ///
-    /// 1. A voter issues a barrier without a quorum. The index is that of a configuration change in term 1. The term is 2, that of
-    ///    the voter's last committed entry, E.
-    /// 2. The voter crashes and forgets that E is committed. Its snapshots now end before E, in term 1.
-    /// 3. The voter cannot commit E again without this replica, but this replica declines those snapshots.
+    /// 1. A voter has applied a configuration change at index 5 in term 1, and has committed entry 6 in term 2.
+    /// 2. The voter issues a barrier without a quorum. The barrier has index 5 and term 2.
+    /// 3. The voter crashes and forgets that entry 6 is committed. Its snapshots now end at index 5, in term 1.
+    /// 4. The voter cannot commit entry 6 again without this replica, but this replica declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
         let is_covered = |(barrier_term, barrier_index)| {
             snapshot.index >= barrier_index || snapshot.term > barrier_term
@@ -229,11 +225,11 @@ impl Group {
     /// A replica that has finished joining accepts the candidate in two cases: the candidate's configuration is at least as new as the
     /// replica's, or the replica's configuration lists the candidate as a voter. A vote for any other candidate could lose entries:
     ///
-    /// 1. A group of three removes K, which has that change in its log but has not applied it.
-    /// 2. The other two commit more entries.
-    /// 3. One of the two loses its replica and joins again, with a barrier that the other has issued without a quorum. That barrier
-    ///    lies before those entries, so the join can finish without them.
-    /// 4. The new replica and K are a quorum of K's old configuration. They elect K, which lacks those entries.
+    /// 1. The group {J, K, L} removes K, which has that change in its log but has not applied it.
+    /// 2. J and L commit more entries.
+    /// 3. J loses its replica and joins again, with a barrier that L has issued without a quorum. That barrier lies before the entries
+    ///    of step 2, so the join can finish without them.
+    /// 4. J and K are a quorum of K's old configuration. They elect K, which lacks the entries of step 2.
     pub(in crate::raft) fn accepts_candidate_configuration(
         &self,
         candidate: NodeId,
@@ -291,8 +287,8 @@ impl Group {
     /// - A peer that has replicated the change that added it.
     /// - A witness whose latest join request says that it has a barrier, if it is the only voter that `configuration` adds.
     ///
-    /// The witness must be the only new voter because its request may come from an earlier replica on the same node. The present
-    /// replica would then still need a barrier, and the existing voters must remain able to confirm one.
+    /// The witness's request may be a stale one, from an earlier replica on the same node. The present replica then still needs a
+    /// barrier. The witness must be the only new voter, so that the existing voters remain able to confirm that barrier.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -315,8 +311,8 @@ impl Group {
 
     /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
     ///
-    /// A change that leaves the voters as they are is always allowed. Any other change must meet three conditions, in which a *ready*
-    /// voter is one that needs no further barrier:
+    /// A change that leaves the voters as they are is always allowed. Any other change must meet three conditions
+    /// (`is_known_ready_to_vote` defines *ready*):
     ///
     /// 1. The present configuration has a quorum of ready voters. A voter that is part of every quorum is not enough here, because the
     ///    pending change may keep it from issuing barriers on its own (`issue_barrier_without_quorum`).

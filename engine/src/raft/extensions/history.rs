@@ -4,8 +4,10 @@
 //! term. Raft's log matching cannot distinguish these two **histories**.
 //!
 //! Each leader therefore draws a random number for its term, the term's **mark**. Every replica stores the marks of the terms in
-//! its log. That list is its **lineage**. The lineage also keeps the random number of the leader that wrote entry 1, which is
-//! called the **founding**. Two bootstraps of a group thus have different foundings.
+//! its log. That list is its **lineage**. For example, two logs that give term 3 different marks belong to different histories.
+//!
+//! The lineage also keeps the **founding**: the random number of the leader that wrote entry 1. Two bootstraps of a group thus have
+//! different foundings.
 //!
 //! A replica checks a leader before it follows it:
 //!
@@ -18,8 +20,8 @@
 //! A new leader saves that round trip by sending its summary ahead of its first append. A check is valid for one term and one
 //! connection.
 //!
-//! A voter checks only some candidates (`needs_check`). Responses need no check, because the responder has applied these rules
-//! before it handled the request.
+//! A voter checks only some candidates (`needs_check`). A response, such as a vote, needs no check: its sender has already applied
+//! these rules to the request.
 //!
 //! The code uses these further terms:
 //!
@@ -53,7 +55,7 @@ const MAX_DEFERRED_BYTES: usize = 1 << 10;
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
-    /// The leader's lineage, while this log still ends with entries that the leader will replace. It is adopted after that.
+    /// The leader's lineage, if its adoption must wait until the leader has replaced the conflicting entries at the end of this log.
     lineage_to_adopt: Option<Box<Lineage>>,
     /// Whether the replica's metadata in the log ([`Group::stored_membership`], which includes the lineage) is out of date.
     pub(in crate::raft) needs_write: bool,
@@ -268,8 +270,8 @@ impl Group {
 
     /// Whether the message must wait until the sender's history has been checked.
     ///
-    /// Only a replica with an *established* history checks candidates. Such a replica has recorded an incarnation, or has both a
-    /// lineage and a committed entry.
+    /// Only a replica with an *established* history checks candidates. The history is established once the replica's membership records
+    /// any incarnation, or once the replica has both a lineage and a committed entry.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_quarantined() {
             return false; // Such a replica neither follows nor votes.
@@ -284,8 +286,8 @@ impl Group {
             self.membership.incarnations.get(&sender.node) == Some(&sender.incarnation);
         // A candidate is checked in two cases:
         // - The membership has not recorded the candidate's incarnation.
-        // - This replica has skipped the term of the candidate's last entry: it has reached that term, but its log ends in an
-        //   earlier one. The replica may have refused that term's leader as a rival.
+        // - This replica has skipped the term of the candidate's last entry. For example, the candidate's log ends in term 5. This
+        //   replica is in term 5 or later, but its log ends in term 4. It may have refused the leader of term 5 as a rival.
         // Without the second case, the group could elect the same rival forever:
         // 1. This replica votes for candidate C, whose history lacks entries that this replica has committed.
         // 2. C leads, and appends an entry to its own log. This replica refuses to follow C, so C steps down.
@@ -439,12 +441,13 @@ impl Group {
     fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
-        // Uncommitted entries prove a conflict only in a current leader's log, which must hold all committed entries (Raft §5.4).
-        // `leads` marks such a log. The flag is cleared for the side with the older term, because that leader has been deposed.
+        // The comparison normally ignores uncommitted entries, because they may still be replaced. A summary with the flag `leads` is
+        // compared in full, because a current leader's log must hold all committed entries (Raft §5.4). A leader with an older term
+        // than the other side has been deposed, and loses the flag.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        // Two rivals would thus forget their conflict whenever the leader steps down. While they have no leader, `leads` is therefore
-        // set for the log with the later last term, which would win an election.
+        // A conflict may show only in a leader's uncommitted entries, and must not be forgotten when that leader steps down. Between
+        // two rivals without a leader, the log that would win an election (the one with the later last term) therefore gets `leads`.
         let relation = if self.is_leaderless_conflict(sender, &theirs) {
             let (own, theirs) = (
                 own.as_leader_if_electable_by(&theirs),
@@ -455,17 +458,16 @@ impl Group {
             self.relation(&own, sender, &reported, &theirs)
         };
         let deferred = self.take_deferred(sender);
-        // This replica is an *active member* of the peer's group if both of these hold:
+        // In a *quorum recovery*, an operator makes a group continue without its lost members. The group keeps those members listed
+        // for a while, but sends them nothing. This replica therefore counts as an *active member* only if both of these hold:
         // - The peer's membership lists this replica.
         // - The peer has sent this replica a leader's message, or is already a rival.
-        // The listing alone is not enough, because of *quorum recoveries*. In such a recovery, an operator makes a group continue
-        // without its lost members. The group keeps those members listed for a while, but sends them nothing.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
         let is_active_member =
             is_from_rival_or_leader && reported.lists_incarnation(self.node, self.incarnation);
         match relation {
-            // The summaries agree, but the peer's earlier append has contradicted a committed entry.
+            // The summaries agree, but the peer has earlier sent an append that differed from a committed entry of this replica.
             Relation::Same if self.is_still_contradicting(sender, &theirs) => {
                 self.on_rival(sender, reported);
             }
@@ -536,8 +538,9 @@ impl Group {
     ///
     /// If the group has recorded another incarnation of the peer's node, the peer's disk was wiped. The peer only gets a removal notice.
     ///
-    /// Any other peer's deferred messages are dropped too, with one exception: a vote request whose log is behind this replica's.
-    /// Raft refuses that vote, but adopts the request's term. Without that term, each campaign of this replica could be a term behind.
+    /// Otherwise one kind of deferred message is handled, and the rest are dropped: a vote request whose log is behind this replica's.
+    /// Raft refuses that vote, but adopts the request's term. If the request were dropped, this replica could stay a term behind the
+    /// peer in each of its own campaigns.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -560,8 +563,8 @@ impl Group {
     /// so the term of a log's last entry shows how many recoveries that log has been through. The current term does not show this,
     /// because an excluded replica can learn it from the recovered group.
     ///
-    /// The replica whose log has fewer recoveries is the excluded one. The exception is `is_active_member`: this replica is not
-    /// excluded while the peer's group still treats it as a member.
+    /// The replica whose log has fewer recoveries is the excluded one. However, this replica does not count as excluded while the
+    /// peer's group still treats it as a member (`is_active_member`).
     fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
         let own_recoveries = recovery_count(self.log.last_term());
         let peer_recoveries = recovery_count(peer.last_term());
@@ -572,8 +575,10 @@ impl Group {
 
     /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
     ///
-    /// A delayed or duplicated summary causes no false result. The nonce shows that it was sent since this replica's start, and an
-    /// entry that a leader has seen acknowledged is not removed within that leader's term.
+    /// A delayed or duplicated summary is harmless, for two reasons:
+    ///
+    /// - The nonce shows that the summary was sent after this replica's start.
+    /// - A follower never removes an acknowledged entry within the term in which it has acknowledged that entry.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
         // `acknowledged` is valid only in a leader's response to a request that this replica has sent since its start.
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;

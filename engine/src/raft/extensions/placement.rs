@@ -6,8 +6,8 @@
 //! The preferred leader therefore requests a leadership transfer when it is back. The leader waits until that replica has caught
 //! up, because a transfer blocks writes until its target has the whole log.
 //!
-//! A replica that has transferred the leadership away for another reason than placement does not request it back. That reason, such
-//! as an operator's request or a full disk, may still apply.
+//! A leader may also transfer the leadership for other reasons, such as an operator's request or a full disk. It then does not
+//! request the leadership back, because that reason may still apply.
 //!
 //! A node that leads too many groups offers some to other voters (`shard/leader_balance.rs`). The offer is a
 //! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
@@ -26,8 +26,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// That applies to a preferred leader that does not lead, and has not transferred the leadership away. Its `election_priority`
-    /// must also be 0, the highest priority. A greater value delays a replica's campaigns, so that other replicas lead instead.
+    /// An `election_priority` of 0 is the highest. A greater value says that other replicas should lead instead, and delays this
+    /// replica's campaigns.
     pub(crate) fn should_request_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -96,11 +96,12 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // Under constant writes, a peer may never get near the commit index. It therefore also counts as caught up if it holds
-        // `older_last_index`, the end of the log a few ticks ago. The leader samples its last index every `WITNESS_DELAY_TICKS` ticks
-        // for another purpose, and keeps two samples. The older one is valid only after two such intervals.
+        // `recent_last_indexes` holds the leader's two latest samples of its last log index. `WITNESS_DELAY_TICKS` is the interval
+        // between samples. It has that name because replication to witnesses uses the same samples.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
+        // Under constant writes, a peer may never get near the commit index. It therefore also counts as caught up if it holds
+        // `older_last_index`, the end of the log a few ticks ago.
         let is_caught_up = |peer: &Progress| {
             peer.is_within_lag(commit, PROMOTION_LAG)
                 || (has_both_samples && peer.is_reachable_and_holds(older_last_index))
@@ -112,8 +113,8 @@ impl Group {
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            // `preferred_transferee` marks a transfer for placement, also one that follows an offer. This replica may request the
-            // leadership back after such a transfer.
+            // `preferred_transferee` marks the transfer as one for placement, so this replica may request the leadership back later.
+            // Despite the name, the field is also set for a voter that has accepted an offer.
             leader.preferred_transferee = Some(from);
             leader.offered_to = None;
         }
