@@ -10,8 +10,8 @@
 //!
 //! A rewrite keeps the log within its size limit, but competes with appends for the disk. Two rules limit that cost:
 //! - The compactor starts late. If the log is within its limit, but the next segment would exceed it, the rewrite waits until the
-//!   active segment is three quarters full. Many records are superseded before then, and rewriting at a segment's start doubles the
-//!   p99 latency.
+//!   active segment is three quarters full. Many records are superseded meanwhile, and need not be moved. A rewrite at the start of a
+//!   segment would double the p99 latency.
 //! - The compactor is *throttled* while the log grows slowly: it rewrites in small steps with pauses, so that appends stall less. The
 //!   log may be one segment larger meanwhile. Fast growth or a full disk ends the throttling.
 

@@ -11,12 +11,14 @@
 //! 3. It saves a durable copy of each corrupt segment. It then records the holes and the quarantined groups in the file `REPAIR`,
 //!    with one atomic rename. Later scans of the log read that file, and skip the holes.
 //!
-//! A segment consists of numbered batches. A batch has a header, blocks of entries, and *items* that describe each group's changes.
+//! A segment consists of *batches*, one for each write, with rising sequence numbers. A batch has a header, blocks of entries, and a list
+//! of *items* that describe each group's changes. A batch is *lost* if its header or its item list is corrupt.
+//!
 //! A group is affected in each of these cases:
 //!
 //! - A block of entries is corrupt, and the group still needs that block.
-//! - A batch is *lost*, which means that its header or item list is corrupt. Such a batch may have changed any group, because even its
-//!   group ids may be wrong. A group stays intact only if later batches have written all its current data and have appended to its log.
+//! - A batch is lost. Even its group ids may be wrong, so it may have changed any group. A group is exempt only if all its current data
+//!   comes from later batches, and one of those has appended to its log.
 //! - The group's entries have a gap.
 //! - The group's *description* is missing. That is the metadata that the Raft engine stores for the group, such as its membership.
 //!
@@ -52,7 +54,7 @@ pub struct RepairPlan {
     pub hurt: Vec<u32>,
     /// The ids of the intact groups.
     pub whole: Vec<u32>,
-    /// Whether the lost batches may have held all items of some group, which then appears in neither list.
+    /// Whether a group may be missing from both `hurt` and `whole`, because all its data may have been in lost batches.
     pub may_hide_groups: bool,
     /// The corrupt segments, whose files a repair copies.
     pub segments: Vec<SegmentId>,
@@ -131,12 +133,11 @@ impl<'a> Survey<'a> {
         let earlier_repairs = Repairs::load(disk, incarnation)?;
         // The walk reads all segments, and finds the holes that no earlier repair has recorded.
         let findings = Walk::new(&scanner, &earlier_repairs)?.run()?;
-        // The scan runs as if the new holes were already recorded, with a provisional repair that is never stored.
-        // A repair's `through` and `segment` name the log's last batch and its segment. The scan needs only the former.
+        // The scan rebuilds the index of the groups' data. A provisional repair, which is never stored, makes it skip the new holes.
         let mut repairs = earlier_repairs.clone();
         let provisional = Repair {
-            through: findings.end,
-            segment: 0,
+            through: findings.end, // the sequence number of the log's last batch
+            segment: 0,            // the segment of that batch, which this scan does not need
             oldest: findings.oldest.0,
             holes: findings
                 .regions
@@ -174,7 +175,8 @@ impl<'a> Survey<'a> {
         evidence: &BTreeMap<GroupId, Evidence>,
         batches_with_corrupt_blocks: &BTreeMap<(u64, u64), u64>,
     ) {
-        // Only the newest lost batch matters. A `Loss::Bytes` hole has lost whole batches, which end before `next_sequence`.
+        // A hole covers either whole batches (`Loss::Bytes`), or some blocks of one batch (`Loss::Blocks`). `next_sequence` is the first
+        // batch after the hole. Only the newest lost batch matters: data that is newer than it is also newer than all other lost ones.
         let last_batch_of_each_hole =
             self.regions
                 .iter()
@@ -192,10 +194,12 @@ impl<'a> Survey<'a> {
             }
         }
         for (id, group) in self.index.groups_from(GroupId(0)) {
-            let appended_in = evidence.get(&id).map_or(0, |seen| seen.appended_in);
-            // The lost batch may have appended or truncated entries. Only a later append shows where the group's log ends.
-            let is_unaffected_by = |lost| group.is_newer_than(lost) && appended_in > lost;
-            // A span is a run of the group's entries that lies in one block.
+            let last_append_batch = evidence.get(&id).map_or(0, |seen| seen.appended_in);
+            // All current data of the group must be newer than the lost batch. That batch may also have appended or truncated entries,
+            // so only a later append shows where the group's log ends.
+            let is_unaffected_by =
+                |lost_batch| group.is_newer_than(lost_batch) && last_append_batch > lost_batch;
+            // A span is a run of the group's entries that lies in one block, and `span.at` locates that block.
             let is_in_corrupt_block = |span: &Span| {
                 let at = (span.at.sequence, span.at.offset);
                 corrupt_blocks.contains(&at)
@@ -211,15 +215,15 @@ impl<'a> Survey<'a> {
             };
             set.insert(id);
         }
-        // A lost batch may name groups that are not in the index. They are affected too, unless they were removed after the last lost
-        // batch. The regions with lost batches are those that list no corrupt blocks.
+        // The remains of a lost batch may name groups that are not in the index. Such a group is affected too, unless it was removed
+        // after the last lost batch. A region that lists no corrupt blocks consists of lost batches.
         let lost_regions = self
             .regions
             .iter()
             .filter(|region| region.damage.blocks.is_empty());
         for id in lost_regions.flat_map(|region| &region.damage.groups) {
-            let removed_in = evidence.get(id).map_or(0, |seen| seen.removed_in);
-            let is_removed_later = last_lost_batch.is_some_and(|lost| lost < removed_in);
+            let removal_batch = evidence.get(id).map_or(0, |seen| seen.removed_in);
+            let is_removed_later = last_lost_batch.is_some_and(|lost| lost < removal_batch);
             if self.index.group(*id).is_none() && !is_removed_later {
                 self.affected.insert(*id);
             }

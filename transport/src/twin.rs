@@ -10,18 +10,19 @@
 //! 2. The leader restarts, and the second process connects first.
 //! 3. The second process replaces the member.
 //!
-//! A process therefore dials a member's recorded address before it asks to replace that member. The dial has three outcomes:
+//! A process therefore dials the member's recorded address before it asks to replace that member:
 //!
-//! - It reaches the dialling process itself. No other process listens there, so the replacement may proceed.
-//! - It reaches a twin, which is the real member. This process then *yields*: it closes and refuses all connections for a while. It
-//!   would otherwise connect first after the member's next restart, and lock the member out.
-//! - It reaches neither. The member may only be restarting, so the replacement proceeds only if this process has never detected a
-//!   twin, or if the operator has explicitly requested the join.
+//! | The dial reaches | Meaning | Replacement |
+//! |---|---|---|
+//! | This process | No other process listens at the address. | Allowed |
+//! | A twin | The twin is the real member. | Forbidden |
+//! | Neither | The member may only be restarting. | Allowed if no twin was ever detected, or if the operator has requested the join |
 //!
-//! A process *detects* a twin if its own dial reaches the twin, or if a peer refuses the process with `Error::Duplicate`.
+//! A process *detects* a twin if its own dial reaches the twin, or if a peer refuses the process with `Error::Duplicate`. A detection
+//! forbids every replacement for the *validity period*, 4 s by default. A dial's result is reused for a period of the same length.
 //!
-//! Evidence expires after the *validity period*, 4 s by default. Within that period, a detection blocks every replacement, and a dial's
-//! result is reused instead of dialling again.
+//! A process whose dial reaches a twin also *yields*: it closes and refuses all connections for a while. It could otherwise connect to
+//! the peers first when the real member restarts, and so lock that member out.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,8 +43,8 @@ use crate::throttle::Throttle;
 /// The validity period, as a multiple of the maximum delay between two connection attempts. While a peer keeps refusing this process,
 /// each refusal thus renews the detection before it expires.
 const VALIDITY_IN_MAX_BACKOFFS: u32 = 2;
-/// How long a process yields, in validity periods. It exceeds one period, after which `is_ruled_out` dials again. If the twin still
-/// runs, the new dial therefore extends the yielding without a gap.
+/// How long a process yields, in validity periods. `is_ruled_out` dials again after one period, while the process still yields. The
+/// process therefore yields without a gap for as long as the twin runs.
 const YIELD_PERIODS: u32 = 3;
 
 /// This process's evidence of a twin.
@@ -162,7 +163,7 @@ pub(crate) fn is_ruled_out(
             let dial_permits = match reached {
                 Reached::Itself => true,
                 Reached::ItsTwin => false,
-                // Even an expired detection blocks, because that twin may only be restarting. The operator can overrule that.
+                // A twin that was detected long ago may only be restarting, so the operator must decide in that case.
                 Reached::Neither => is_join_requested || evidence.detected_at.lock().is_none(),
             };
             return dial_permits && !was_detected_recently(common);

@@ -16,6 +16,7 @@
 //!   entry, the *barrier*, and votes only for candidates that have this entry.
 //! - A *quorum recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the
 //!   *survivors*).
+//! - An *incarnation* is the random id of a node's data directory. The membership records it, so that the group notices a wiped disk.
 //! - With lease reads, each response to the leader is a *promise*: the follower grants no vote during the next election timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,7 +35,7 @@ pub struct Candidate {
     pub(super) votes: BTreeMap<NodeId, bool>,
     /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable.
     ///
-    /// An own pre-vote takes the same path, but stores nothing. It just waits until all earlier writes are durable.
+    /// A pre-candidate's own vote is queued in the same way, but is not stored. It counts when all earlier writes are durable.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -82,19 +83,20 @@ impl Group {
     pub(super) fn may_campaign(&self) -> bool {
         self.may_lead()
             && !matches!(self.role, Role::Leader(_))
-            && !self.group_has_other_incarnation() // the group knows this node by another disk, which was wiped or replaced
+            && !self.group_has_other_incarnation() // this node's disk was wiped or replaced since it became a member
             && !self.yields_to_other_history() // the peers' logs have diverged from this one, and theirs take precedence
             && !self.has_stuck_disk()
             && !self.log.has_waiting_conf_change(self.applied_conf_index)
             && self.hard_state.term < Term(u64::MAX)
     }
 
-    /// Whether this replica is campaigning for a quorum recovery. The winner keeps its list of survivors, but campaigns no longer.
+    /// Whether this replica is campaigning for a quorum recovery. `survivors()` alone does not tell, because it stays set on the winner.
     pub(super) fn is_recovery_candidate(&self) -> bool {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
 
-    /// Whether this replica is a voter with data, and its phase (such as joining, or waiting for a snapshot) allows it to lead.
+    /// Whether this replica is a voter with data, and its phase allows it to lead. A phase is a stage in a replica's life, such as
+    /// joining or waiting for a snapshot.
     pub(super) fn may_lead(&self) -> bool {
         // A replica whose state machine has lost its data or has halted campaigns only after the other members have had time to win.
         let is_allowed = match self.phase().rights().leads {
@@ -203,12 +205,13 @@ impl Group {
         if !granted {
             self.on_vote_refused(from, request);
         }
-        // This replica campaigns at once if the candidate lacks entries and cannot win without this replica's vote. Otherwise:
-        // 1. The candidate, if it uses no pre-vote, raises the term at each of its timeouts.
-        // 2. Each new term interrupts this replica's campaign, so the group stays without a leader for long.
-        // The early campaign must be harmless: it starts with a pre-vote, and disturbs no leader, quorum recovery or leadership transfer.
+        // A candidate cannot win if it lacks entries and needs this replica's vote. This replica then campaigns at once, instead of
+        // waiting for its timeout. Otherwise:
+        // 1. A candidate that uses no pre-vote raises the term at each of its timeouts.
+        // 2. Each new term interrupts this replica's own campaign, so the group stays without a leader for a long time.
         let candidate_cannot_win = self.configuration.is_in_every_quorum(self.node)
             && !self.is_candidate_up_to_date(request);
+        // The other conditions keep that campaign harmless: it starts with a pre-vote, and disturbs no leader, recovery or transfer.
         if candidate_cannot_win
             && self.limits.pre_vote
             && self.leader.is_none()
@@ -223,10 +226,10 @@ impl Group {
     ///
     /// The three checks, in order:
     ///
-    /// 1. If the group knows this node by an earlier disk (*incarnation*), the replica may have forgotten entries. The candidate must
-    ///    then have applied a newer configuration than the one that records that disk.
-    /// 2. The candidate's configuration is not outdated. A joining replica requires that it has reached the barrier. Other replicas
-    ///    refuse a candidate that is no voter in their own, newer configuration.
+    /// 1. This replica may vote at all. If a membership records another incarnation of this node, the replica may have forgotten
+    ///    entries. It then votes only for a candidate that has applied a later membership than that one.
+    /// 2. The candidate's configuration is recent enough. For a joining replica, its index must have reached the barrier. Any other
+    ///    replica accepts a configuration that is older than its own only if its own still lists the candidate as a voter.
     /// 3. The candidate's log is up to date (Raft §5.4.1).
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)
@@ -335,6 +338,7 @@ impl Group {
         let (Role::PreCandidate(candidate) | Role::Candidate(candidate)) = &self.role else {
             return;
         };
+        // A joint configuration needs a majority in both of its `halves`, the new voters and the old ones.
         let result = joint_vote(self.configuration.halves(), |id| {
             candidate.votes.get(&id).copied()
         });

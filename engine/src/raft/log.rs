@@ -1,8 +1,8 @@
 //! A replica's in-memory view of its log (Raft §5.3): the terms of all entries, the commit index, and a cache of recent entries.
 //!
 //! ```text
-//!   compacted │ durable ……………… │ sealed, not durable yet │ staged ……… │
-//!              ▲ first        ▲ durable                              ▲ last
+//!   compacted │ on stable storage │ sealed, not durable yet │ staged │
+//!               ▲ first         ▲ durable                          ▲ last
 //! ```
 //!
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
@@ -10,7 +10,7 @@
 //!
 //! This type writes nothing itself. It collects its changes, and the caller takes them for the **next write** to storage.
 //!
-//! A restart reads only the terms of the stored entries, so any of them may be a configuration change. These entries are
+//! A restart loads only the terms of the stored entries, and so does not show which ones are configuration changes. These entries are
 //! **unscanned** until [`RaftLog::scan_for_conf_changes`] has read them, or they are applied.
 //!
 //! # Invariants
@@ -125,7 +125,7 @@ impl RaftLog {
         let last = stored
             .terms
             .last()
-            .map_or(compacted_index, |&(_, last, _)| last);
+            .map_or(compacted_index, |&(_first, last, _term)| last);
         assert!(
             applied <= last,
             "applied {applied} beyond the durable log's end {last}"
@@ -142,7 +142,7 @@ impl RaftLog {
             terms: stored
                 .terms
                 .iter()
-                .map(|&(first, _, term)| (first, term))
+                .map(|&(first, _last, term)| (first, term))
                 .collect(),
             last,
             durable: last,
@@ -323,8 +323,8 @@ impl RaftLog {
         None
     }
 
-    /// Deletes the entries from `from` on. The caller must also call `Group::on_truncate`, so that a write in progress does not mark
-    /// their replacements as durable.
+    /// Deletes the entries from index `from` on. The caller must also call `Group::on_truncate`. A pending write of the deleted entries
+    /// would otherwise complete, and mark the new entries at the same indexes as durable.
     pub(super) fn truncate(&mut self, from: Index) {
         assert!(
             from > self.commit,
@@ -386,9 +386,9 @@ impl RaftLog {
     /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
     /// state machine has lost its data.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
-        // Both conditions search the committed entries after `in_force`:
-        // 1. Is one of them unscanned? The unscanned entries lie after both `applied` and `unscanned.0`, and end at `unscanned.1`.
-        // 2. Is one of them a known change?
+        // A waiting change lies in the range `(in_force, commit]`. The result is true in either of two cases:
+        // 1. That range overlaps the unscanned entries, which are `(max(applied, unscanned.0), unscanned.1]`.
+        // 2. That range holds a known change.
         let mut changes = self.conf_changes.iter();
         self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
             || changes.any(|&(index, _)| in_force < index && index <= self.commit)

@@ -153,8 +153,8 @@ impl Group {
     /// A change can be conditional: its `expected` index must equal `membership.index`, the index of the last applied change.
     ///
     /// A peer that requests its own removal may have lost its log ([`super::extensions::quarantine`]). It does not know the index of
-    /// the last change then, and sends a recent commit index instead. Its request must pass if no change has followed that commit
-    /// index, so a higher `expected` is lowered to `membership.index`.
+    /// the last change then, and sends a recent commit index as `expected`. The request must pass if no change has followed that commit
+    /// index, so a higher `expected` is lowered to `membership.index`. For example, 90 passes if the last change is at 70, but not at 95.
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,

@@ -36,9 +36,10 @@ pub(super) struct ElectionTimer {
 impl Group {
     /// Advances all timers by one tick.
     ///
-    /// An idle group is *quiesced*: it suspends its election and heartbeat timers for a number of ticks. The *extensions* are this
-    /// project's additions to Raft, and have their own timers.
+    /// The leader of an idle group *quiesces* it: the replicas suspend their election and heartbeat timers for a number of ticks. The
+    /// *extensions* are this project's additions to Raft, and have their own timers.
     pub(super) fn on_tick(&mut self) {
+        // Each disk write counts the ticks for which it has been waiting to become durable.
         for write in self.writes.pending.iter_mut() {
             write.age += 1;
         }
@@ -82,10 +83,10 @@ impl Group {
             }
             self.campaign();
         }
-        // A replica that is still a follower has not campaigned. It forgets its leader nevertheless. Otherwise:
-        // 1. Each timeout resets `elapsed`, as a message from the leader would.
-        // 2. The replica regards the leader as alive, and refuses to vote for other candidates.
-        // An operator's recovery from a lost quorum would also be impossible on a replica that still names a dead leader.
+        // A replica that could not campaign is still a follower. It forgets its leader too, for two reasons:
+        // - The reset of `elapsed` above looks like a message from the leader. The replica would regard that leader as alive, and
+        //   refuse to vote for other candidates.
+        // - An operator cannot recover a lost quorum on a replica that still names a leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);
         }
@@ -94,7 +95,7 @@ impl Group {
     /// Restarts the timer with a new random timeout, which makes split votes rare (Raft §5.2).
     pub(super) fn reset_election_timer(&mut self) {
         self.election.elapsed = 0;
-        self.quiescence.leader = None; // the replica no longer counts as quiesced by its leader
+        self.quiescence.leader = None; // forgets which leader, if any, has quiesced this replica
         let base = self.limits.election_ticks;
         self.election.timeout =
             if self.election.campaigns_first && self.hard_state.term == Term::ZERO {
@@ -107,11 +108,12 @@ impl Group {
     /// Returns the ticks for which this replica waits longer than one of rank 0.
     ///
     /// The delay drops to zero once the group has had no leader for this replica's longest timeout. The replicas that rank before
-    /// it have then had their chance. With a permanent delay:
+    /// it have then had their chance. A permanent delay could leave the group without a leader forever:
     ///
-    /// 1. A voter of rank 0 lacks entries, and does not know that this replica has become a voter. It campaigns without pre-vote.
-    /// 2. This replica needs that voter's vote, and learns its term only from a refusal.
-    /// 3. The voter always raises its term again before this replica's next campaign, so no leader is ever elected.
+    /// 1. Voter A has rank 0, and campaigns without pre-vote. It lacks entries, so it cannot win.
+    /// 2. A does not know that this replica has become a voter, and sends it no vote requests.
+    /// 3. This replica needs A's vote, but campaigns in too low a term. It learns A's term only from the refusal.
+    /// 4. A has the shorter timeout, and raises its term again before this replica's next campaign. Step 3 repeats.
     fn priority_delay_ticks(&self) -> u32 {
         let base = self.limits.election_ticks;
         let delay = self.limits.election_priority * base;
@@ -134,7 +136,8 @@ impl Group {
                 peer.on_unreachable();
                 peer.schedule(Wanted::Append);
             }
-            // Appends to witnesses (voters without data) wait for the reachable voters with data. They need not wait for this peer now.
+            // A leader holds entries back from witnesses (voters without data) while it waits for the reachable voters with data.
+            // This peer is no longer reachable, so the leader may be able to send those entries.
             leader.schedule_entries(&self.configuration.witnesses);
         } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
             self.election.is_leader_down = true;
@@ -153,8 +156,8 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The groups that the failed node has led should not all choose the same successor. With three voters, that node is the
-        // preferred leader of every third group, such as 3, 6 and 9. Dividing these ids by 3 gives 1, 2 and 3, so the successors alternate.
+        // The failed node's groups should spread over the remaining voters, so the group id rotates the order. With three voters, the
+        // failed node has led every third group, such as 3, 6 and 9. Their rotations are 1, 2 and 3, so the two successors alternate.
         let possible_leaders = candidates.len() + 1; // including the leader that is down
         let rotation = self.id.0 as usize / possible_leaders;
         let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);
@@ -173,8 +176,8 @@ impl Group {
     /// - Asking the group to record the id of this node's data directory (its incarnation).
     /// - Announcing the version of commands that this node supports.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
-        // `quiescence.leader` is the leader that has quiesced this replica. It stays set after `remaining_ticks` has run out, until
-        // that leader sends again or the election timer restarts.
+        // A follower is fully awake only when it has also forgotten the leader that has quiesced it (`quiescence.leader`). That happens
+        // at the leader's next message, or when the election timer restarts.
         let is_awake = self.quiescence.remaining_ticks == 0 && self.quiescence.leader.is_none();
         let has_recent_leader = self.leader.is_some() && self.election.leaderless_ticks < ticks;
         let would_time_out = self.election.elapsed.saturating_add(ticks) >= self.election.timeout;

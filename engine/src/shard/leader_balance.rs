@@ -10,11 +10,11 @@
 //! offers 5 of them.
 //!
 //! A leadership is **unrequested** if it was transferred to this node without this node's request. That happens when an operator
-//! moves it, or when the former leader shuts down or has a failing disk. An offer could undo that transfer, so such a leadership is
-//! not offered, and causes no offers of other groups.
+//! moves it, or when the former leader shuts down or has a failing disk. Balancing must not undo such a transfer. The node therefore
+//! does not offer an unrequested leadership, and does not count it when it computes the number of offers.
 //!
-//! The transfers terminate, because a leadership moves only to a node below its limit, or to a preferred leader that never offers
-//! that group. Nodes that run an earlier release ignore offers, and make none.
+//! Leaderships do not circulate forever: each one moves either to a node below its limit, or to a preferred leader that will not offer
+//! it again. Nodes that run an earlier release ignore offers, and make none.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -113,8 +113,9 @@ impl LeaderBalance {
 
     /// Whether the limit allows this node to request the leadership of a group whose preferred leader it is.
     ///
-    /// If all groups that prefer this node fit within its limit, the request is always allowed. A node that exceeds its limit in this
-    /// way later offers groups that prefer other nodes. If the groups do not fit, the node must be below its limit.
+    /// With a limit of 25, for example:
+    /// - A node that 20 groups prefer may always request. If it then leads more than 25, it offers groups that prefer other nodes.
+    /// - A node that 30 groups prefer may request only while it is below the limit.
     pub(super) fn limit_allows_preferred_request(&self) -> bool {
         let all_preferred_groups_fit = self.preferred_count <= self.limit();
         all_preferred_groups_fit || self.is_below_limit()
@@ -133,14 +134,14 @@ impl LeaderBalance {
         }
     }
 
-    /// Allows offers of the unrequested leaderships that came from `node`. Called when `node` wants to lead again, or when the
-    /// connection to it has ended, as in a restart.
+    /// Clears the unrequested mark of the leaderships that came from `node`, so that they may be offered. Called when `node` wants to
+    /// lead again, or when the connection to it has ended, as in a restart.
     pub(super) fn allow_offers_from(&mut self, node: NodeId) {
         self.unrequested.retain(|_, from| *from != node);
         self.last_change_round = self.round;
     }
 
-    /// Allows offers of this group's unrequested leadership if its former leader is no longer eligible to lead the group.
+    /// Clears the unrequested mark of this group's leadership if the former leader is no longer eligible to lead the group.
     /// `is_eligible` tests a node against the group's current membership.
     pub(super) fn allow_offer_unless_former_leader_may_lead(
         &mut self,
@@ -178,7 +179,7 @@ impl LeaderBalance {
         let offer_count = counted_leaderships.saturating_sub(limit).min(max_offers);
         self.offers = round_robin
             .filter(|(group, leadable)| leadable.leads && !self.unrequested.contains_key(group))
-            // A group that prefers this node is offered only if such groups alone exceed the limit.
+            // The node keeps the groups that prefer it, unless there are more of them than its limit.
             .filter(|(_, leadable)| !leadable.is_preferred || self.preferred_count > limit)
             .map(|(group, _)| *group)
             .take(offer_count)

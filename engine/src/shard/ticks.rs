@@ -1,7 +1,9 @@
 //! Decides which replicas receive ticks, so that idle groups cost no CPU time.
 //!
-//! A **shard** is an event loop that runs the replicas of many groups. They share its `Turn`, in which `ticks` is the number of the
-//! current tick. A replica's Raft implementation, its **core**, measures time in ticks. Each replica is in one of three modes:
+//! A **shard** is an event loop that runs the replicas of many groups. Their shared state is the `Turn`, and `turn.ticks` is the
+//! number of the current tick. A replica's Raft implementation, its **core**, measures time in ticks.
+//!
+//! Each replica is in one of three modes:
 //!
 //! - An **awake** replica has work, or heartbeats to send. It receives every tick.
 //! - A **lazy** replica is a follower that only waits for its leader's next message. It skips ticks, and then receives them together:
@@ -172,6 +174,7 @@ impl<P, R> Replica<P, R> {
                 self.start_ticking(turn, mode);
             }
         } else if !was_quiesced {
+            // The replica quiesces.
             turn.tick_scheduler.remove(self.group);
             self.tick_state.is_ticking = false;
             self.tick_state.lazy_caught_up_to = None;

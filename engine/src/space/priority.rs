@@ -2,7 +2,8 @@
 //! fills up.
 //!
 //! Each kind of work has a *floor*: the free bytes that it must leave on the volume. The floor of ordinary log entries is called
-//! the *reserve*. All other floors are proportional to the reserve.
+//! the *reserve*. All other floors are proportional to the reserve. With a reserve of 256 MiB, for example, clients' new data is refused
+//! below 320 MiB of free space, and ordinary log entries below 256 MiB.
 
 /// The reserve of a large volume.
 pub const RESERVE_BYTES: u64 = 256 << 20;
@@ -65,17 +66,21 @@ impl Volume {
 pub enum Priority {
     /// Empty files that the log keeps for reuse, and unused snapshot files.
     Spare,
-    /// Data that the node can do without: entries and snapshots that are kept for lagging peers, the snapshot that a group's only
-    /// voter keeps to recover from corruption, and exports of a replica's data.
+    /// Data that the node can do without:
+    /// - Entries and snapshots that are kept for lagging peers.
+    /// - The snapshot that a group's only voter keeps to recover from corruption.
+    /// - Exports of a replica's data.
     Optional,
     /// New data: clients' puts (writes of keys), snapshots that are imported as a new group, and the state of a new replica.
     Puts,
-    /// The log entries of a group that can commit without this node. They are refused before those of a group that needs this node.
+    /// The log entries of a group whose other voters can form a quorum. That group still commits if this node refuses its entries, so
+    /// they are refused first.
     SharedEntries,
     /// Ordinary log entries. Their floor is the reserve.
     Entries,
-    /// Entries that may free space, in a group that cannot commit without this node. Puts are already refused at this point, so the
-    /// group's entries are deletions, compactions, lease renewals, membership changes, and the entries that precede them.
+    /// The log entries of a group that cannot commit without this node. They may use most of the reserve, because the group could
+    /// otherwise not commit the deletions that free space. New puts are already refused, so the remaining entries are deletions,
+    /// compactions, lease renewals, membership changes, and the entries that precede them in the log.
     Freeing,
     /// The entries of the group that holds the cluster's metadata.
     Control,

@@ -196,8 +196,8 @@ impl Table {
 
     /// Makes room for one more slot. Returns `None` if the table already has room.
     ///
-    /// Otherwise removes and returns an *abandoned* slot, whose connection has broken: the one with the oldest progress. Fails if no
-    /// slot is abandoned.
+    /// A slot is *abandoned* if its connection has broken. A full table removes and returns the abandoned slot that has been idle the
+    /// longest. The call fails if the table is full and no slot is abandoned.
     fn evict_if_full(&mut self, max_slots: usize) -> Result<Option<Slot>, Refusal> {
         if self.slots.len() < max_slots {
             return Ok(None);

@@ -11,26 +11,22 @@
 //! | A newer release wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
 //!
 //! In all four cases, the replica still knows its term, its vote and the terms of its entries ([`super::quarantine`] covers their loss).
-//! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator. It normally does not
-//! campaign, because it could not apply the entries that it would commit.
+//! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator.
 //!
-//! The replica does campaign as a last resort, after the other members have had time to win. If it wins, it replicates its log and
-//! transfers the leadership. Without that campaign:
+//! Such a replica should not lead, because it could not apply the entries that it would commit. However, only a leader sends snapshots,
+//! and this replica may be the only member that can win an election. For example, it has the longer log of the only two running
+//! members, and so refuses to vote for the other one. The rules for leadership are therefore:
 //!
-//! 1. The replica has the longer log in a group of two.
-//! 2. It refuses to vote for the other member.
-//! 3. The group has no leader, so the replica never gets a snapshot.
-//!
-//! A leader that loses its state keeps leading until it can transfer the leadership. If it stepped down at once:
-//!
-//! 1. One of three members is down, and the leader has entries that the remaining follower lacks.
-//! 2. The leader steps down, and refuses to vote for the shorter log.
-//! 3. The group has no leader, so the replica never gets a snapshot.
-//!
-//! A leader with unreadable entries cannot replicate them, so it steps down if no follower has them, or if its transfer fails.
+//! - The replica campaigns only as a last resort, after the other members have had time to win. If it wins, it replicates its log and
+//!   transfers the leadership.
+//! - A leader that loses its state does not step down at once. It keeps leading until it can transfer the leadership.
+//! - A leader with unreadable entries cannot replicate them, so it steps down if no follower has them, or if its transfer fails.
 //!
 //! The code uses two indexes of the log. `applying()` is the last entry that was read and *queued* for the state machine.
 //! `unreadable()` is the last entry that is known to be unreadable, or zero for none.
+//!
+//! After a restart, the replica does not know which of its unapplied entries are configuration changes. These entries are *unscanned*
+//! until it has read them (the *scan*).
 
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
@@ -64,7 +60,8 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Compacts the log of a former witness up to `added_at`, the change that has added it again as a member with data.
+    /// Compacts the log of a former witness up to `added_at`. That is the index of the configuration change that has added this node
+    /// again, as a member with data.
     ///
     /// A witness receives entries without payloads, so no state can be built from them. The compaction also makes the missing state
     /// detectable after a restart, because the log then starts beyond the state machine's applied index.
@@ -120,16 +117,14 @@ impl Group {
         self.log.is_halted() || self.log.needs_or_restores_snapshot()
     }
 
-    /// Whether an uncommitted configuration change up to the index `last` could leave no voter with the state. A restarted replica
-    /// assumes so until it has read its log. Otherwise both of these conditions must hold:
-    /// - This replica lacks the state, or an unapplied change makes it a witness.
-    /// - After the change, every other voter is a witness, or no other voter remains.
+    /// Whether a follower must withhold its acknowledgement of the entries up to `last`, because they may remove the last voter that
+    /// has the state. After such a removal, no leader could send this replica a snapshot.
     ///
-    /// The replica acknowledges no such change. If it did:
+    /// The result is true if both of these conditions hold:
+    /// - This replica lacks the state, or an unapplied configuration change makes it a witness.
+    /// - An uncommitted change up to `last` leaves no other voter with data.
     ///
-    /// 1. The replica has lost its state, or was a witness until recently.
-    /// 2. The last voter with the state is removed.
-    /// 3. No leader can send the replica a snapshot.
+    /// Unscanned entries may hide such a change, so the result can also be true as a precaution.
     pub(in crate::raft) fn would_remove_last_voter_with_state(
         &self,
         last: Index,
@@ -146,15 +141,16 @@ impl Group {
             return false;
         }
         if self.must_scan_before_acknowledging() {
-            return true;
+            return true; // The acknowledgement waits for the scan.
         }
         let lacks_state = self.is_witness || self.log.needs_snapshot();
         if lacks_state && self.log.has_unscanned_entries() {
-            // An unreadable entry prevents the scan until the leader's snapshot has replaced that entry. The replica waits for such a
-            // snapshot only if the leader has committed the entry. That commit may otherwise need this very acknowledgement.
+            // The scan cannot pass an unreadable entry until the leader's snapshot has replaced that entry. A snapshot covers only
+            // committed entries, so the replica waits for one only if the leader has committed the entry. Waiting any earlier could
+            // deadlock, because the commit may need this acknowledgement.
             let is_snapshot_possible = self.log.unreadable() <= leader_commit;
             let may_hold_unknown_change = self.log.has_unscanned_uncommitted();
-            // The configuration after a known change is unknown too, so each uncommitted one counts as unsafe.
+            // The result of a known change depends on the unscanned entries before it, so each uncommitted change counts as unsafe.
             let mut known_changes = self.log.unapplied_conf_changes();
             return (may_hold_unknown_change && is_snapshot_possible)
                 || known_changes.any(|(index, _)| is_uncommitted_up_to_last(*index));
@@ -169,11 +165,11 @@ impl Group {
             })
     }
 
-    /// Whether the replica must first read (*scan*) the unapplied entries from before its restart, because its log may hold an
-    /// uncommitted configuration change. The result is false if an unreadable entry makes the scan impossible.
+    /// Whether the replica must finish the scan before it acknowledges entries, because its log may hold an uncommitted configuration
+    /// change. The result is false if an unreadable entry makes the scan impossible.
     ///
-    /// The scan finds the changes among those entries. It also shows whether the state can advance: an entry may be damaged, or may
-    /// lack its payload because the group had made this replica a witness for a time.
+    /// Besides finding the changes, the scan shows whether the entries can be applied. An entry may be damaged, or may lack its payload
+    /// because this replica has received it as a witness.
     pub(in crate::raft) fn must_scan_before_acknowledging(&self) -> bool {
         let can_scan = self.log.unreadable() <= self.log.applied(); // The scan reads all unapplied entries.
         let may_hold_uncommitted_change =
@@ -183,7 +179,7 @@ impl Group {
 
     /// Whether this replica may campaign without a usable state. Both of these conditions must hold:
     /// - No other member has won an election in time.
-    /// - The replica needs no unreadable entry, because it had queued each for the state machine before it became unreadable.
+    /// - All entries that still have to be queued for the state machine are readable.
     pub(in crate::raft) fn may_campaign_without_state(&self) -> bool {
         self.election.leaderless_ticks >= LAST_RESORT_TIMEOUTS * self.limits.election_ticks
             && self.log.applying() >= self.log.unreadable()
@@ -233,8 +229,8 @@ impl Group {
         });
         // A leader that still has to apply an unreadable entry must transfer or step down.
         let must_stop_leading = self.log.applying() < self.log.unreadable();
-        // A transfer counts as ignored if `TimeoutNow` was sent, the peer has the whole log, and this replica still leads. A peer
-        // ignores it after halting, or after applying a change that takes its vote away. Only an election helps then.
+        // A peer ignores `TimeoutNow` if it has halted, or has applied a change that takes its vote away. Only an election helps then.
+        // The leader assumes this case if it has sent `TimeoutNow` and still leads, although the peer has the whole log.
         let has_ignored_transfer = |matched| leader.timeout_now_sent && matched == self.log.last();
         match best_transferee {
             Some((_, matched)) if must_stop_leading && has_ignored_transfer(matched) => {
