@@ -9,8 +9,8 @@
 //!
 //! 1. `on_input` handles each input. Passing an input to one replica is a **step**. Most steps wait in the **run queue**, so that
 //!    each replica's steps run together.
-//! 2. `collect_effects` runs the queued steps, and collects the output (the **effects**) of each replica that may have some. Such a
-//!    replica is **dirty**.
+//! 2. `collect_effects` runs the queued steps, and collects the replicas' output, their **effects**. A replica is **dirty** while it
+//!    may have effects that are not collected yet.
 //! 3. `submit_batch` returns all log writes of the turn as one **batch**, whose sequence number is its **ticket**. The work that
 //!    depends on those writes waits until a later turn learns that the batch is durable (`on_durable`).
 //!
@@ -144,9 +144,9 @@ pub struct Shard<P, R> {
     in_flight: VecDeque<BatchInFlight>,
     /// An empty batch, kept to reuse its allocations.
     spare_batch: BatchInFlight,
-    /// The first writes of the replicas that this turn has created, each with the callback of its bootstrap call, if any.
+    /// The initial writes of the replicas that this turn has created, each with the callback of its bootstrap call, if any.
     creation_writes: Vec<(GroupWrite, Option<BootstrapReply>)>,
-    /// This turn's bootstrap calls for groups that already exist.
+    /// The callbacks of this turn's bootstrap calls for groups that already exist.
     repeated_bootstraps: Vec<BootstrapReply>,
     /// This turn's writes that remove groups from the log.
     removal_writes: Vec<GroupWrite>,
@@ -156,10 +156,10 @@ pub struct Shard<P, R> {
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
-    /// The empty writes of cores, as `(group, write number)`, that the next turn reports as durable. An empty write only waits for
-    /// earlier batches, and none was in flight.
+    /// The writes that the next turn reports to their cores as durable, as `(group, write number)`. They have no data of their own,
+    /// and `submit_batch` has found no earlier batch for them to wait for.
     writes_without_batch: Vec<(GroupId, u64)>,
-    /// The snapshots that the next turn restores. They too would wait for earlier batches, and none was in flight.
+    /// The snapshots that the next turn restores, because `submit_batch` has found no batch for them to wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The move of a group to another shard, if one is in progress.
     moving: Option<PendingMove<P, R>>,
@@ -226,7 +226,8 @@ impl<P, R> Shard<P, R> {
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
             // A replica whose disk may have lost votes or entries is *quarantined*. It must *rejoin*: leave its group, and join again
-            // with its former role and address. `rejoins_as` is set if `insert` has already resumed an interrupted rejoin.
+            // with its former role and address. `desired_after_quarantine` returns that join request, and the core then pursues it.
+            // No new request is needed if `rejoins_as` is set, because `insert` has then resumed an interrupted rejoin.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {
@@ -248,7 +249,8 @@ impl<P, R> Shard<P, R> {
         let (group, node) = (stored.group, turn.config.node);
         // Each group has a preferred leader (`first_candidate`), which campaigns before the other replicas.
         let campaigns_first = description.membership.first_candidate(group.0) == Some(node);
-        // The seed includes the node's id, because two replicas of a group in one process must not draw the same request numbers.
+        // The core draws the numbers that identify its requests from this seed. The seed includes the node's id, because two replicas
+        // of a group in one process must not draw the same numbers.
         let seed = turn.next_request_number() ^ (u64::from(group.0) << 32) ^ u64::from(node.get());
         let limits = Arc::clone(&turn.limits);
         let identity = Identity {
@@ -308,9 +310,10 @@ impl<P, R> Shard<P, R> {
         }
         self.resume_applying(); // resumes the groups that have waited for room in the apply stage
         self.collect_effects();
+        // `wants_turn` asks the caller to run the next turn at once, without waiting for an input.
         self.turn.out.wants_turn |= self.can_resume_applying();
-        self.evict_entries();
-        self.advance_move();
+        self.evict_entries(); // keeps the cache of log entries within its budget
+        self.advance_move(); // continues the move of a group to another shard, if there is one
         // `advance_move` may have cancelled a move, which puts the group's waiting inputs into the run queue.
         self.run_steps();
         // This turn's effects are already collected, so a replica that is dirty now needs another turn.
@@ -449,8 +452,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // A node that leads too many groups offers some of them to other nodes. It does not offer a group whose former leader has
-        // handed it over unasked. That exception ends for the groups from `node`, because `node` may be restarting.
+        // A node that leads too many groups offers some leaderships to other nodes. It keeps those that it has received without asking,
+        // for example from a node that was shutting down. The ones from `node` may be offered again, because `node` may be restarting.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
@@ -557,8 +560,9 @@ impl<P, R> Shard<P, R> {
         self.run_queue(|replica, turn| {
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
-                // A replica normally checks at its next input whether its write is durable. If work waits for that write, the replica
-                // subscribes instead: it adds itself to the batch's `writes`, and is notified as soon as the batch is durable.
+                // A replica learns that its write is durable in one of two ways. Normally it checks that itself, at its next input.
+                // If work waits for the write, the replica *subscribes*: it adds itself to the batch's `writes`, and `on_durable`
+                // notifies it.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
@@ -567,8 +571,11 @@ impl<P, R> Shard<P, R> {
         self.submit_batch(batch, writes.all);
     }
 
-    /// Submits the turn's writes. If there are none, the work in `batch` waits for the newest batch in flight instead. If no batch
-    /// is in flight either, its messages and replies are released at once, and the rest in the next turn.
+    /// Submits the turn's `writes` (the data for the log), and decides when the waiting work in `batch` is released:
+    ///
+    /// - If there are writes, the work waits until they are durable.
+    /// - Otherwise, it waits for the newest batch in flight.
+    /// - If no batch is in flight either, messages and replies are released at once, and the rest in the next turn.
     fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {

@@ -97,7 +97,8 @@ impl<M: StateMachine> Start<'_, M> {
     }
 }
 
-/// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent.
+/// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent. In the result, `newest` is the newest
+/// usable snapshot, and `recovered` is the index of the snapshot that this call has restored, if any.
 ///
 /// A received snapshot is installed in three steps, and a crash can come after each:
 ///
@@ -123,6 +124,7 @@ pub fn load<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
 ) -> Result<Loaded, StartError> {
+    // `stored.compacted` is the last compacted entry. `stored.terms` lists the later entries, as one `(first, last, term)` for each term.
     let (compacted_index, _term) = stored.compacted;
     let has_log = !stored.terms.is_empty() || compacted_index > Index::ZERO;
     if description.standing == Standing::Lost && !has_log {

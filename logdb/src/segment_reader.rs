@@ -167,10 +167,10 @@ impl SegmentReader {
     /// `offset`, and has not found it. With a proof, the log is corrupt. Without one, a crash may just have interrupted the last write.
     ///
     /// The proof is any of these headers at or after `offset`:
-    /// - A header that records that batch `sequence` was synced.
+    /// - A header that records that batch `sequence` was synced (`synced_through`).
     /// - A header of an earlier batch, which the disk must have written to the wrong place.
-    /// - A header of batch `sequence` or later that names another segment, and so was also written to the wrong place. Headers from
-    ///   an earlier use of the file name another segment too, but they have lower sequence numbers.
+    /// - A header of batch `sequence` or later that belongs to another segment, and so was also written to the wrong place. The headers
+    ///   that remain from an earlier use of this file belong to another segment too, but they have lower sequence numbers.
     pub(crate) fn proves_durable(&self, sequence: u64, offset: u64) -> bool {
         let mut pages = (offset..self.len()).step_by(usize::try_from(PAGE_BYTES).expect("4096"));
         pages.any(|at| {

@@ -69,8 +69,8 @@ pub struct Ends {
     verifier: Arc<dyn ClientCertVerifier>,
     /// What a peer's certificate must name: its node id, its host, or nothing.
     pub(crate) check: Arc<PeerCheck>,
-    /// The configurations that are built from separate certificate files for outgoing connections, if the node has such files.
-    /// Outgoing connections then use the `connector` of this nested `Ends`. The nested value has no further `dialling`.
+    /// A second `Ends`, if the node has separate certificate files for outgoing connections. Those connections then use the `connector`
+    /// of the second `Ends`, whose own `dialling` is always `None`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
 }
 
@@ -114,14 +114,14 @@ impl Credentials {
                     PeerCheck::Host(host) => host.dialling.clone(),
                     PeerCheck::Node | PeerCheck::Nothing => None,
                 };
+                // `Renewed::open` calls its closure with the parsed files: once at first, and again after each change of the files.
                 let build = move |files: &CertificateFiles, parsed| {
                     build_ends(files, parsed, &own_uris, &check)
                 };
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
-                // The main files are built like the dialling files, and their `Ends` also gets `dialling`. A reload of the main files
-                // keeps the same `dialling`, which reloads its own files.
+                // Each `Ends` that is built from the main files shares the same `dialling`, which reloads its own files.
                 let build_main = move |files: &CertificateFiles, parsed| {
                     Ok(Ends {
                         dialling: dialling.clone(),

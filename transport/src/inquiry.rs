@@ -91,6 +91,7 @@ impl Inquiries {
     }
 
     /// Serves one inquiry. `peer` holds the sender's node id and its incarnation, which is the random id of its data on disk.
+    /// `common` is the state that all connections of the node share. Its `admission` decides which nodes may connect and stay connected.
     ///
     /// Returns `Some` with the connection if the peer opens a tunnel, which is not served here. Returns `None` otherwise.
     pub async fn serve(

@@ -72,8 +72,8 @@ impl Timeline {
         self.begin
     }
 
-    /// Records the end of a stage, unless it is already recorded. A retry passes the early stages again and leaves their ends
-    /// unchanged, so its time counts towards the first stage that the failed attempt did not complete.
+    /// Records the end of a stage, unless it is already recorded. A retried proposal thus keeps the ends of its failed attempt.
+    /// The time of the retry counts towards the first stage that the failed attempt did not complete.
     pub fn stamp(&self, stage: Stage, at: Instant) {
         let end = &self.ends[stage as usize];
         if end.load(Relaxed) == 0 {
@@ -92,8 +92,8 @@ impl Timeline {
     /// For example, `Queue` has ended at 1 s, `Log` at 3 s, and `end` is at 10 s. The result is queue 1 s, log 2 s and peers 7 s.
     pub fn stages(&self, end: Instant) -> Vec<(&'static str, Duration)> {
         let mut stages = Vec::new();
-        // The loop walks backwards. `later_name` and `later_end` describe the stage whose start is not known yet. That stage starts
-        // at the next recorded end that the loop finds, or else at the request's beginning.
+        // A stage starts at the closest recorded end before it, or else at the request's beginning. The loop therefore walks from the last
+        // stage to the first. `later_name` and `later_end` hold the name and the end of the stage whose start the loop is looking for.
         let (mut later_name, mut later_end) = (STAGES[0].1, end - self.begin);
         for &(stage, name) in STAGES.iter().rev() {
             let end_nanos = self.ends[stage as usize].load(Relaxed);

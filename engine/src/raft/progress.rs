@@ -77,8 +77,8 @@ pub struct Progress {
     is_disk_full: bool,
     /// Whether the peer has declined a snapshot since it last accepted entries. A peer declines by acknowledging index 0.
     pub(super) has_declined_snapshot: bool,
-    /// Whether a snapshot transfer has just succeeded, so that the peer's next snapshot request may be stale. Such a request is ignored
-    /// if the peer is a *joining* replica, which is new to the group. Otherwise:
+    /// Whether a snapshot transfer has just succeeded, so that the peer's next snapshot request may be stale. The leader ignores that
+    /// request if the peer is a *joining* replica, which is new to the group. Without this rule:
     ///
     /// 1. The peer repeats its request during the transfer.
     /// 2. The transfer has its own connection, and ends before that request arrives.
@@ -179,7 +179,7 @@ impl Progress {
         }
     }
 
-    /// Sets the upper bound for the index of the configuration change that added the peer.
+    /// Sets the index of the configuration change that added the peer. A later index will do if the exact one is unknown.
     pub(super) fn with_added_by(self, added_by: Index) -> Self {
         Self { added_by, ..self }
     }
@@ -312,8 +312,10 @@ impl Progress {
         self.client_awaited_commit > self.matched.min(self.sent_commit)
     }
 
-    /// Whether the peer should be sent a newer commit index at once. Two indexes are urgent: the one that the peer's clients wait for,
-    /// and `urgent_commit`, which the leader sets for all peers.
+    /// Whether a newer commit index should be sent to the peer at once, and not only with the next append or heartbeat.
+    ///
+    /// That holds until the peer was sent two commit indexes: the one that its clients wait for, and `urgent_commit`. The leader chooses
+    /// `urgent_commit` for all peers, for example as the index of its last configuration change.
     pub(super) fn needs_commit_at_once(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.client_awaited_commit.max(urgent_commit)
     }
@@ -371,8 +373,8 @@ impl Progress {
         has_risen
     }
 
-    /// Handles the rejection of the append after `prev`, and lowers `next` (Raft §5.3). The logs may match up to `hint`.
-    /// Returns false if the rejection is stale.
+    /// Handles a rejected append, and lowers `next` (Raft §5.3). `prev` is the append's `prevLogIndex`, and `hint` is the highest index
+    /// at which the logs may still match. Returns false if the rejection is stale.
     pub fn on_rejected(&mut self, prev: Index, hint: Index) -> bool {
         if prev <= self.matched {
             return false; // stale: the logs have matched at `prev` since
@@ -391,8 +393,9 @@ impl Progress {
         true
     }
 
-    /// Resumes sending to a peer that has proved alive. `last` is the leader's last index. If a probe or a whole window was lost,
-    /// the peer's response to the append that is scheduled here reveals that.
+    /// Resumes sending to a peer that has proved alive. `last` is the leader's last index.
+    ///
+    /// A peer that is behind or is being probed gets an append, even an empty one. Its response reveals whether earlier appends were lost.
     pub fn on_heartbeat_response(&mut self, last: Index) {
         self.paused = false;
         if self.matched < last || self.state == ProgressState::Probe {

@@ -6,6 +6,13 @@
 //!
 //! A [`Membership`] lists the members with their roles and addresses. A [`Configuration`] is derived from it, and has only the sets
 //! of node ids that Raft needs. A change with an empty list of `changes` ends a joint configuration.
+//!
+//! Two features add rules that the thesis does not have:
+//!
+//! - A **quorum recovery** shrinks a group that has lost its quorum to the members that an operator has named, its **survivors**. The
+//!   field `leader.survivors` is set only during a recovery.
+//! - A new voter may vote only after it has obtained a **barrier**: the group's commit index, confirmed by a quorum. The voter then refuses
+//!   candidates that have not reached that index.
 
 use std::sync::Arc;
 
@@ -82,7 +89,7 @@ impl Group {
         if leader.pending_conf_change > self.log.applied() {
             return Some("an earlier change may not be applied yet");
         }
-        // A quorum recovery shrinks the group to the members that an operator has named, its survivors. It allows no other change.
+        // A quorum recovery allows only its own changes.
         if leader.survivors.is_some() && self.next_recovery_change().as_ref() != Some(change) {
             return Some("the group is being shrunk to its survivors");
         }
@@ -103,8 +110,9 @@ impl Group {
             return Some("it does not apply to this membership");
         };
         // A change must not switch a member from or to a witness by removing and adding it. Otherwise:
-        // 1. The witness applies the change before the leader does.
-        // 2. It receives further entries without their payloads, and treats them as complete.
+        // 1. The witness applies the change before the leader does, and becomes a member with data.
+        // 2. The leader still treats it as a witness, and sends it entries without their payloads.
+        // 3. The former witness takes those entries for complete ones.
         let current_witnesses = &self.configuration.witnesses;
         let switches_witness_role = |(id, member): (&NodeId, &Member)| {
             let is_witness = member.role == MemberRole::Witness;
@@ -127,8 +135,7 @@ impl Group {
             return None;
         }
         let next = next.configuration();
-        // A new voter can vote only after it has learned the group's commit index, its *barrier*. A quorum must confirm that index.
-        // The group would therefore be stuck if every quorum needed a voter that still waits for its barrier.
+        // A barrier needs a quorum, so the group would be stuck if every quorum needed a voter that still waits for its barrier.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -232,11 +239,12 @@ impl Group {
         if self.configuration.contains(self.node) {
             self.is_witness = self.configuration.witnesses.contains(&self.node);
         }
-        // `applied_conf_index` can decrease: a re-added replica may get a snapshot from before its removal, and applies later changes.
+        // `applied_conf_index` is the index of the last processed change, and can decrease here. A replica that was removed and added again
+        // may get a snapshot from before its removal. It then applies the later changes from the log.
         self.applied_conf_index = membership.index;
         self.membership = Arc::new(membership);
         self.format.retry_ticks = 0; // if this node's format is still unrecorded, it may be announced again at once
-        self.wake_removed_peers(); // a quiesced peer runs no timers, and a removed one would get no later message to wake it
+        self.wake_removed_peers(); // a quiesced (idle) peer runs no timers, and a removed one would get no later message to wake it
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;

@@ -6,14 +6,15 @@
 //! Leaderships move in two ways:
 //!
 //! - A group's id selects one voter as its [preferred leader](crate::raft::extensions::placement). If that voter does not lead, it
-//!   sends the leader a **request** for the leadership. The delay before a request starts at `lead_again_ticks`, and then doubles.
+//!   sends the leader a **request** for the leadership. The first request waits for `lead_again_ticks`, a setting of the node. The
+//!   delay doubles after each unsuccessful request.
 //! - A node above its limit sends other voters **offers** of some leaderships. A voter accepts an offer by sending a request.
 //!
 //! Setting `lead_again_ticks` to 0 disables both ways.
 //!
 //! A leadership can also arrive **unrequested**, because an operator has moved it, or because the former leader is shutting down or
-//! has a failing disk. The new leader does not offer such a leadership, because that could undo the transfer. It may offer it again
-//! after any of these events:
+//! has a failing disk. The new leader does not offer such a leadership, because that could undo the transfer. This restriction ends
+//! with any of these events:
 //!
 //! - The former leader sends a **notice** that it is willing to lead again.
 //! - The connection to the former leader ends.
@@ -89,6 +90,7 @@ impl<P, R> Replica<P, R> {
             possible_leaders: u8::try_from(possible_leaders).unwrap_or(u8::MAX),
             is_preferred: self.raft.is_preferred(node),
             leads: self.raft.leader() == Some(node),
+            // Transfers that served a leadership request do not count here.
             has_transferred_leadership: self.raft.has_transferred_leadership(),
         });
         let mut leader_balance = turn.leader_balance.lock();
@@ -128,8 +130,10 @@ impl<P, R> Replica<P, R> {
         is_balancing_active && turn.limits.election_priority == 0 && self.is_fit_to_lead(turn)
     }
 
-    /// Whether the node and the replica are healthy enough to lead: requests are not suspended, the log accepts new entries
-    /// (`Room::Free`), and the replica has neither failed nor is waiting for a snapshot.
+    /// Whether the node and the replica are healthy enough to lead. All of these conditions must hold:
+    /// - Requests are not suspended.
+    /// - The log accepts new entries (`Room::Free`).
+    /// - The replica has not failed, and does not wait for a snapshot (`awaits_state`).
     fn is_fit_to_lead(&self, turn: &Turn<P, R>) -> bool {
         let is_node_healthy =
             !turn.leadership_requests.is_suspended && turn.log_space_for(self.group) == Room::Free;
@@ -164,7 +168,8 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Sends the offers for this shard's groups. Once per election timeout, shard 0 first selects the groups that the node offers.
+    /// Sends the offers for this shard's groups. Once per election timeout, shard 0 first begins a *round*, which selects the
+    /// groups that the whole node offers.
     pub(super) fn offer_leaderships(&mut self) {
         let turn = &self.turn;
         let mut leader_balance = turn.leader_balance.lock();
@@ -179,7 +184,7 @@ impl<P, R> Shard<P, R> {
                 // An idle replica receives no ticks, so its clock must catch up before any input.
                 replica.pass_skipped_ticks(turn.ticks);
                 replica.raft.offer_leadership();
-                replica.mark_dirty(turn);
+                replica.mark_dirty(turn); // makes the shard collect and send the replica's messages
             });
         }
     }
@@ -214,8 +219,8 @@ impl<P, R> Shard<P, R> {
             let wants_leadership =
                 replica.raft.should_request_leadership() && replica.is_fit_to_lead(turn);
             if wants_leadership {
-                // A preferred leader may normally exceed its limit, because it can offer other groups in exchange. The limit applies
-                // only to a node that is the preferred leader of more groups than the limit allows.
+                // The request may normally take the node above its limit, because the node can then offer groups that prefer other nodes.
+                // That is impossible if too many groups prefer this node, such as 12 with a limit of 10. The limit then applies.
                 let mut leader_balance = turn.leader_balance.lock();
                 let is_allowed = leader_balance.limit_allows_preferred_request();
                 if is_allowed {
@@ -229,7 +234,7 @@ impl<P, R> Shard<P, R> {
                 }
             }
             // The next request is scheduled in advance, and is cancelled if this one succeeds. Its delay doubles if the group has a
-            // leader. In a leaderless group the delay is kept, because a reset would allow this cycle:
+            // leader, and stays the same otherwise. Resetting the delay in a leaderless group would allow this cycle:
             // 1. This node can reach the leader, but cannot reach a quorum.
             // 2. The leader transfers the leadership to this node, which loses the election.
             // 3. This node asks the next leader after the shortest delay again, and the cycle never ends.

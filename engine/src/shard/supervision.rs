@@ -71,13 +71,12 @@ impl Supervision {
             .is_some_and(|first| group >= *first)
     }
 
-    /// Returns the log's capacity for this group's new entries: `Free`, `Busy` or `Full`. `log_space` is its capacity for an ordinary
-    /// group.
+    /// Returns whether the log has room for this group's new entries. `log_space` is the answer for an ordinary group.
     ///
     /// The log already reports `Full` when only a reserve of disk space is left. Two kinds of group may use that reserve:
     ///
     /// - The control plane's groups.
-    /// - A group that cannot commit the entries that free space without this replica (`has_reserve_for`).
+    /// - A group in which every quorum needs this node (`has_reserve_for`). It could otherwise not even commit the entries that free space.
     pub(crate) fn log_space_for(&self, group: GroupId, log_space: Room, log: &dyn Log) -> Room {
         match log_space {
             Room::Full if self.is_control_group(group) && log.has_reserve() => Room::Free,

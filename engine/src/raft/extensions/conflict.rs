@@ -1,7 +1,7 @@
 //! The behaviour of a replica that has found a peer with a different history of the same group.
 //!
 //! A group that is bootstrapped twice, or restored from old disks, can have two logs that contradict each other: two histories.
-//! Replicas detect that by exchanging short summaries of their logs ([`super::lineage`]).
+//! Replicas detect that by exchanging short summaries of their logs ([`super::lineage`]). A replica sends its membership with its summary.
 //!
 //! A peer with another history is a **rival**, and a replica has a **conflict** while it has rivals. The replica ignores a rival's
 //! messages, and requests its summary again in each election timeout. The conflict is kept in memory only. The replica still votes
@@ -14,8 +14,10 @@
 //! | Stops serving | It has no leader, and expects none (`Group::is_stopped_by_conflict`). |
 //! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 //!
+//! A conflict begins in `Group::on_rival`, and ends when its last rival is removed (`remove_rival`) or falls silent (`tick_conflict`).
+//!
 //! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
-//! incarnation of each member.
+//! incarnation of each member. It also remembers the group's initial members, its **founders**.
 
 use std::collections::BTreeMap;
 
@@ -67,6 +69,9 @@ impl Conflict {
     ///
     /// A membership's `index` is the log index of its last change. A membership at index zero does not count: it is either empty,
     /// because the rival has reported none, or an initial membership that no committed change has confirmed.
+    ///
+    /// The quorum is tested as an election in which a rival votes yes if it has reported the same membership. `halves` returns the
+    /// voters as two sets, because a joint configuration needs a majority of each.
     fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
@@ -161,11 +166,10 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
-        // A membership remembers the group's initial members, its founders. Passing `own` twice compares its founders with its own
-        // present members. The result is false if the founders are unknown.
+        // `a.founders_differ_from(b)` compares the founders of `a` with the present members of `b`. Unknown founders give false.
         let has_changed_members = own.founders_differ_from(own);
-        // A rival that knows this node was once in a group with it. If this replica still has the initial members and no record of
-        // that rival, the replica has missed the rival's join.
+        // A rival's record of this node's incarnation proves that the two nodes were once in the same group. This replica has missed
+        // the rival's join if it has no record of the rival, and its members are still the founders.
         let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
             let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
             let this_node_knows_rival = own.incarnations.contains_key(rival_node);
@@ -197,9 +201,9 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader either.
     ///
-    /// The result changes how `Group::on_history_summary` compares the two logs. It normally ignores the uncommitted entries of a
-    /// replica that does not lead, because they may still be replaced. In a leaderless conflict, it also counts the uncommitted entries
-    /// of the log with the later last term, because that log could win an election. Without this exception:
+    /// `Group::on_history_summary` normally compares uncommitted entries only if they are a leader's, because all others may still be
+    /// replaced. In a leaderless conflict, it treats the log with the later last term like a leader's, because that log could win an
+    /// election. Without this exception:
     ///
     /// 1. A leader's uncommitted entries contradict a replica's committed ones. The two become rivals, and the leader steps down.
     /// 2. The next comparison ignores those uncommitted entries, so both replicas drop the conflict.
@@ -215,13 +219,13 @@ impl Group {
     /// Whether the sender remains a rival although its summary (`theirs`) shows no conflict.
     ///
     /// Summaries can miss a conflict that an append has revealed. For example, this replica has committed entry 20 of term 1. The
-    /// leader of term 2 then sends another entry 20, the *contradicting entry*. Term 2 is the `append_term` here.
+    /// sender, as the leader of term 2, then sends another entry 20: the *contradicting entry*. `append_term` is 2 in this example.
     ///
-    /// The sender remains a rival while it is in that term. In a later term, it remains one if all of these hold:
+    /// The sender remains a rival while it is in `append_term`. In a later term, it remains one if all of these hold:
     ///
-    /// - It does not lead.
-    /// - It would win this replica's vote, because this replica's log ends before `append_term`.
-    /// - It may still have the contradicting entry.
+    /// - The sender does not lead.
+    /// - The sender would win this replica's vote, because this replica's last entry has a term below `append_term`.
+    /// - The sender may still have the contradicting entry.
     pub(in crate::raft) fn is_still_contradicting(
         &self,
         sender: Sender,
@@ -232,9 +236,11 @@ impl Group {
         };
         let (their_commit_index, _) = theirs.commit;
         let has_committed_less = their_commit_index < self.log.commit();
-        // A log that ends in a later term can still have the contradicting entry, followed by newer ones. If a later term ended the
-        // conflict, two rivals with that entry could lead in turn for ever: each would append an entry of its new term to the other's
-        // log, and this replica would then vote for that other rival.
+        // A log that ends in a later term can still have the contradicting entry, followed by newer ones. A later last term alone must
+        // therefore not end the conflict. Otherwise two rivals B and C with that entry could lead in turn for ever:
+        // 1. B leads, and appends an entry of its new term to C's log.
+        // 2. C's log ends in a later term, so this replica drops C as a rival, and votes for it.
+        // 3. C leads, and does the same for B.
         //
         // The summaries are trusted again once the rival has committed as much as this replica. The index of the contradicting entry
         // is then committed in both logs.
@@ -247,8 +253,8 @@ impl Group {
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
-        // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum. A node is related if
-        // it is a member or the leader, or if any node may join and its group has the same founders (initial members).
+        // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum. Members and the leader
+        // are related. If the group lets any node join (`Joins::Open`), a node that reports the same founders is related too.
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == Joins::Open
@@ -341,7 +347,7 @@ impl Group {
     /// Continues the search for a client command in the log of a replica with rivals. The replica may be deleted only if its log has
     /// no such command. A compacted or unreadable entry is assumed to be a client command.
     ///
-    /// `is_maintenance` returns true for a command that holds no client data.
+    /// `source` reads the entries that are not in memory. `is_maintenance` returns true for a command that holds no client data.
     pub(crate) fn search_for_client_data(
         &mut self,
         source: &mut dyn Source,

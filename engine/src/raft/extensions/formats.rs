@@ -1,7 +1,7 @@
 //! The command format of a group: a version number that makes rolling upgrades safe.
 //!
 //! A release that adds or changes state machine commands has a higher format ([`crate::config::Config::command_format`]). Each
-//! member announces its node's format with a configuration change, unless the group has already recorded that format for the member.
+//! member **announces** its node's format by proposing a configuration change. The group records the format when it applies that change.
 //! The **group's format** ([`Formats::in_force`]) rises to the lowest format among the members that apply commands. Those are all
 //! members except witnesses, which vote but store no data.
 //!
@@ -22,7 +22,9 @@
 //! | Packed number | Lower 16 bits | Upper 16 bits |
 //! |---|---|---|
 //! | `Formats::group_format` | The group's format | The founding format |
-//! | An announcement | The announcing node's format | The founding format that the announcing replica knows |
+//! | An announcement | The announcing node's format | The founding format in that node's copy of the membership |
+//!
+//! For example, `0x0002_0003` in `group_format` stands for a group that was created with format 2, and has since risen to format 3.
 
 use std::collections::BTreeMap;
 
@@ -59,11 +61,12 @@ fn unpack_format(packed: u32) -> u32 {
 /// The command formats of a group and of its members. A format is the version number of the state machine's commands.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Formats {
-    /// The group's format in the lower bits, where zero means [`FIRST_FORMAT`]. The founding format in the upper bits, where zero means
-    /// unknown.
+    /// A packed number. Its lower bits hold the group's format, where zero means [`FIRST_FORMAT`]. Its upper bits hold the founding
+    /// format, where zero means unknown.
     pub(in crate::raft) group_format: u32,
-    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted. This release stores the plain format.
-    /// An earlier release stores the packed announcement, so each reader must unpack the value.
+    /// The format that each member has announced. Members with only [`FIRST_FORMAT`] are omitted.
+    ///
+    /// A value must be unpacked before use: this release stores the plain format, but an earlier release stores the packed announcement.
     pub(in crate::raft) known: BTreeMap<NodeId, u32>,
     /// Checksums of the group's initial members. This field is unrelated to formats. It belongs in [`Membership`], which contains this
     /// struct, but a new private field there would break the public API.
@@ -180,8 +183,8 @@ impl Group {
         // first. A node with incarnation 0 has none to record.
         let is_incarnation_settled =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A replica that rejoins after losing its disk does not announce until it has its final role. A missing announcement thus
-        // marks an unfinished rejoin, which matters in this case:
+        // A node that has lost its disk *rejoins*: the group removes it, and adds it again. `rejoins_as` is set meanwhile. The replica
+        // does not announce until it has its final role. A missing announcement thus marks an unfinished rejoin, as in this case:
         // 1. A voter loses its disk, and is added again as a learner.
         // 2. The node loses its disk once more, before the promotion.
         // 3. `Group::rejoin_member` finds a learner without an announcement, and concludes that the node should be a voter.

@@ -17,16 +17,16 @@
 //!
 //! # Outdated records
 //!
-//! A wiped node can join again with its new incarnation. A lagging replica may then still have the old one on record. That replica
-//! accepts the new incarnation in two cases:
+//! Suppose that the wiped node 3 has joined again with its new incarnation, while the lagging node 1 still has the old one on record.
+//! Node 1 accepts the new incarnation in two cases:
 //!
-//! - The node is a leader, and its term is later than the term of the replica's last applied configuration change. The two logs
-//!   must not have diverged ([`super::history`]).
-//! - The node is a candidate that has applied a newer configuration, and thus has the more recent record.
+//! - Node 3 is a leader, and its term is later than the term of node 1's last applied configuration change. The two logs must not
+//!   have diverged ([`super::history`]).
+//! - Node 3 is a candidate that has applied a newer configuration than node 1, and thus has the more recent record.
 //!
-//! A leader's match index for a wiped node may be outdated too, because it counts the entries that the old incarnation has
-//! acknowledged. The commit index in a heartbeat relies on that match index. Until a replica's own incarnation is recorded, the
-//! replica therefore commits only entries that an append of this leader has matched (`Group::heartbeat_commit_limit`).
+//! The leader's match index for node 3 may be outdated too, because it includes entries that only the old incarnation had. The commit
+//! index in a heartbeat relies on that match index. Until its new incarnation is recorded, node 3 therefore commits only up to the end
+//! of the last append that it has accepted from this leader (`Group::heartbeat_commit_limit`).
 //!
 //! # How a wiped node returns
 //!
@@ -84,7 +84,8 @@ impl Group {
     /// - It may send a removal notice to an uncounted sender.
     /// - A leader remembers the incarnation of a responding peer, and accepts only that one even before the group has recorded it.
     ///
-    /// A peer's *known* incarnation is the recorded one, or else the remembered one. A sender with incarnation 0 is always accepted.
+    /// A peer's *known* incarnation is the recorded one, or else the remembered one. A message is accepted if it is exempt from the check,
+    /// if it comes from the known incarnation, or if none is known yet. A sender with incarnation 0 is always accepted.
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
@@ -92,7 +93,7 @@ impl Group {
     ) -> bool {
         let (from, incarnation) = (sender.node, sender.incarnation);
         let is_sender_uncounted = self.membership.has_other_incarnation(from, incarnation);
-        // An exempt message is accepted without a comparison with the known incarnation.
+        // The first two arms decide at once, and return from the function.
         let is_exempt = match rpc {
             // A node's own join request must name the same incarnation as the connection on which it arrives.
             Rpc::Join { request, .. } if request.node == from => {
@@ -162,7 +163,6 @@ impl Group {
         if incarnation == 0 || is_exempt {
             return true;
         }
-        // Any other message must come from the sender's known incarnation. It is accepted if none is known yet.
         let known = self.incarnation_of(from);
         // Only a response shows that the sender follows this leader, so the incarnation is remembered only from a response.
         if let Role::Leader(leader) = &mut self.role
@@ -194,6 +194,7 @@ impl Group {
     /// configuration than the one that excludes the replica.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
         // For an uncounted replica, `known` is the membership that excludes it: the one in a removal notice, or else the applied one.
+        // Both `known.index` and `request.configuration` are the log index of a last applied configuration change.
         let known = self
             .report_of_other_incarnation()
             .unwrap_or(&self.membership);
@@ -225,8 +226,8 @@ impl Group {
     ///
     /// 1. A group with one initial member adds others in its first tick, before it has recorded any incarnation.
     /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
-    /// 3. The other members have no record of its incarnation to show that they belong to its group. The restored member therefore
-    ///    does not step down for them, and leads alone again.
+    /// 3. The restored member would step down for peers that have its incarnation on record, because that record proves that its
+    ///    group has grown (`conflict.rs`). The other members have no such record, so the restored member leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let adds_member = |item: &Change| !self.configuration.contains(item.node());
         let mut change = change.clone();
@@ -305,9 +306,10 @@ impl Group {
     /// Returns the role and address with which an uncounted replica rejoins. A rejoin deletes the replica, so the result is `None`
     /// until that is safe.
     ///
-    /// A replica that may have data waits for the notices of a quorum. One notice is not enough, because its sender may lack that
-    /// data. A replica may have data if its log has entries, or if it is *quarantined*: it may have lost
-    /// log entries to a corrupt or rolled-back disk, but kept its state machine's data.
+    /// A replica that may have data waits for the notices of a quorum. One notice is not enough, because its sender may lack that data.
+    ///
+    /// A replica may have data if its log has entries, or if it is *quarantined*. A quarantined replica may have lost log entries to a
+    /// corrupt or rolled-back disk, but its state machine's data remains.
     pub(crate) fn rejoin_member(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
         let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
@@ -322,17 +324,19 @@ impl Group {
         let Some(local_member) = self.membership.members.get(&self.node) else {
             return Some(member);
         };
-        // The node normally rejoins at the address that the group has reported. A wiped node that was bootstrapped again also has an
-        // address in the member list of that bootstrap:
-        // - If the list differs from the group's initial members (its founders), it was updated, and its address is used.
-        // - If the list is a copy of the initial one, its address is not used, because the node may have moved since.
+        // `member` is this node as the group has reported it, and `local_member` is this node in the replica's own membership.
+        //
+        // The node normally rejoins at the reported address. After a second bootstrap, `local_member` has the address from the member
+        // list of that bootstrap. The choice then depends on whether that list equals the group's initial members (its *founders*):
+        // - A different list was updated for the second bootstrap, so the local address is used.
+        // - An equal list is a copy of the first one. The node may have moved since, so the reported address stays.
         let is_from_bootstrap = self.membership.index == Index::ZERO;
         if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
             member.address = local_member.address.clone();
         }
-        // A node that joins as a voter starts as a learner, and announces its command format during the join (`formats.rs`). A learner
-        // without that announcement has therefore lost its disk in the middle of a join. Such a node rejoins as a voter if its own
-        // membership lists it as one.
+        // The node normally keeps the reported role too. The exception is a voter that lost its disk in the middle of a join, while it
+        // was still a learner. A joining node announces the command format that it supports (`formats.rs`), so a missing announcement
+        // reveals an unfinished join.
         let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
         let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
         if missed_promotion && local_member.role == MemberRole::Voter {
