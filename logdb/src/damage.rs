@@ -2,7 +2,8 @@
 //!
 //! The log is a sequence of *segment* files, which hold *batches* with consecutive sequence numbers. A batch has a header, *items*
 //! that describe its changes to groups, and *blocks* of Raft entries. A *walk* reads the segments in order. After each corrupt region,
-//! it resumes at the next valid header.
+//! it resumes at the next valid header. `Walk::new` first collects all valid headers, and `Walk::run` then examines one batch or
+//! corrupt region in each `step`.
 //!
 //! The result is the input of a *repair*, which an operator runs. A repair records each region as a *hole*, a part of the log that
 //! recovery skips from then on ([`crate::repair_file`]).
@@ -40,7 +41,8 @@ pub(crate) struct DamagedRegion {
     pub(crate) damage: Damage,
 }
 
-/// The last readable batches that changed one group. A repair uses them to decide whether a lost batch can still affect that group.
+/// The last readable batches that appended to or removed one group. A repair compares their sequence numbers with those of the lost
+/// batches, to decide whether the loss can still affect that group.
 #[derive(Debug, Default, Clone, Copy)]
 pub(crate) struct Evidence {
     /// The sequence number of the last batch that appended to the group, or 0 if there is none.
@@ -80,6 +82,7 @@ pub(crate) struct Findings {
     pub(crate) oldest: SegmentId,
     /// The sequence number of the last batch, or 0 if there is none.
     pub(crate) end: u64,
+    /// The corrupt regions, in log order.
     pub(crate) regions: Vec<DamagedRegion>,
     pub(crate) evidence: BTreeMap<GroupId, Evidence>,
     /// Maps the `(segment id, offset)` of each batch with corrupt blocks to its sequence number.
@@ -114,7 +117,8 @@ impl<'a> Walk<'a> {
                 return Err(Error::MissingSegment { segment });
             }
         }
-        // An earlier repair has also recorded a batch up to which the log was durable (`through`).
+        // Two sources show which batches were durable: the headers, and the latest repair. `through()` is the log's last batch at the
+        // time of that repair.
         let synced_sequences = headers.iter().map(|found| found.header.synced_through);
         let durable_through = synced_sequences
             .max()
@@ -194,7 +198,9 @@ impl<'a> Walk<'a> {
         });
         let next_header = next_header.copied();
         // The first lost batch is the expected one. At the start of the log, no batch is expected, so the next valid header decides.
-        // If that header is of batch 8, the first lost batch is 8 if the header is at `offset`, and 7 if corrupt bytes precede it.
+        // For example, if that header belongs to batch 8:
+        // - The header is at `offset`: batch 8 itself is corrupt.
+        // - The header comes later: the corrupt bytes before it count as batch 7.
         let first_lost = expected_sequence.or_else(|| {
             let found = next_header?;
             let is_here = (found.segment, found.offset) == here;
@@ -254,8 +260,8 @@ impl<'a> Walk<'a> {
             header,
         }) = next_header
         else {
-            // All remaining batches up to `durable_through` are lost. No later header vouches for them, so it is an earlier repair that
-            // has recorded them as durable.
+            // All remaining batches up to `durable_through` are lost. No header follows that could show that they were durable, so
+            // `durable_through` comes from an earlier repair.
             let first_sequence = self.last_sequence.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
@@ -264,7 +270,7 @@ impl<'a> Walk<'a> {
             };
             return Ok(Some((loss, length)));
         };
-        // The batch that should start at `offset`.
+        // `first_sequence` is the batch that should start at `offset`. At the start of the log, the header's own batch stands in for it.
         let first_sequence = self.last_sequence.map_or(header.sequence, |last| last + 1);
         let is_in_sequence = header.sequence == first_sequence;
         // The result if all bytes up to offset `end` are lost, and with them the batches `first_sequence..next_sequence`.
@@ -304,16 +310,17 @@ impl<'a> Walk<'a> {
             }
             return Ok(Some((Loss::Blocks { offsets }, batch_end)));
         }
-        // The next valid header is in a later segment.
+        // The next valid header is in a later segment. If the last batch so far is 10, the cases are:
+        // - The next segment starts with batch 11: nothing is missing.
+        // - The next segment starts with batch 13: batches 11 and 12 can only have been in the rest of this segment.
+        // - The next segment has a corrupt start: any missing batches are attributed to that later region.
         let header_starts_next_segment = header_segment == segment.next() && header_offset == 0;
-        // If the next segment starts with a valid header that skips sequence numbers, the skipped batches can only have been here.
         let were_missing_batches_here = header_starts_next_segment && !is_in_sequence;
         if offset > 0 && !were_missing_batches_here {
-            // The segment ends normally. Any missing batches are attributed to a later segment, whose start is corrupt.
-            return Ok(None);
+            return Ok(None); // the segment ends normally
         }
-        // The rest of this segment is lost, which is all of it if `offset` is 0. If the next segment also has a corrupt start, this hole
-        // gets an empty range of batches, and a later hole accounts for the missing ones.
+        // The rest of this segment is lost. At offset 0, this holds in all three cases, because the segment has no readable batch.
+        // In the first and the third case, the hole's range of batches is empty.
         let next_sequence = if header_starts_next_segment {
             header.sequence
         } else {

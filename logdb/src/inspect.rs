@@ -151,8 +151,9 @@ pub fn inspect(dir: &Path) -> Result<Report, Error> {
     let mut segments: Vec<_> = scan.table.iter().map(segment_report).collect();
     let last_sequences: Vec<u64> = scan.table.iter().map(Segment::last_sequence).collect();
     let mut groups = Vec::new();
-    let stored = scan.index.stored_groups();
-    for (stored, (_, group)) in stored.iter().zip(scan.index.groups_from(GroupId(0))) {
+    // Both sequences are in order of group id. `stored` has a group's Raft state, and `group` locates its items.
+    let stored_groups = scan.index.stored_groups();
+    for (stored, (_, group)) in stored_groups.iter().zip(scan.index.groups_from(GroupId(0))) {
         let by_segment = live_bytes_by_segment(group, &last_sequences);
         for (at, bytes) in &by_segment {
             count_live_group(&mut segments[*at], stored.group, *bytes);
@@ -222,8 +223,8 @@ fn group_report(stored: &StoredGroup) -> GroupReport {
         vote: stored.hard_state.vote.map_or(0, NodeId::get),
         commit: stored.hard_state.commit.0,
         compacted: (stored.compacted.0.0, stored.compacted.1.0),
-        first: stored.terms.first().map_or(0, |run| run.0.0),
-        last: stored.terms.last().map_or(0, |run| run.1.0),
+        first: stored.terms.first().map_or(0, |(first, _, _)| first.0),
+        last: stored.terms.last().map_or(0, |(_, last, _)| last.0),
         live_bytes: 0,
         oldest_segment: None,
         terms: terms.collect(),

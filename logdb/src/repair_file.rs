@@ -5,7 +5,7 @@
 //! as JSON with a checksum:
 //! - The *holes*: the corrupt regions. Recovery, which reads the log at each start, skips them from then on.
 //! - The *quarantined* groups, which may have lost data in a hole. Their entries are discarded. Each keeps only its term, its vote and
-//!   its description (the replica's metadata), and must get its data from its peers.
+//!   its *description* (the replica's metadata), and must get its data from its peers.
 //!
 //! Rules:
 //! - One rename puts the whole file into effect. If the holes took effect without the quarantines, the log would open and silently
@@ -14,10 +14,10 @@
 //! - A repair changes no segment, and deletes no file of the log.
 //!
 //! A repair stays in this file until it is obsolete:
-//! 1. The repair notes the log's last batch (`Repair::through`).
-//! 2. Each recovery applies the quarantines right after that batch, as if they were items of it.
-//! 3. Newer batches supersede those items, and the segment of that batch is freed. The repair is now obsolete.
-//! 4. A start deletes the file if all its repairs are obsolete.
+//! 1. The repair notes the log's last batch (`Repair::through`), for example batch 40.
+//! 2. Each recovery reads up to batch 40, and then resets the quarantined groups, as if that batch had items that do so.
+//! 3. Newer batches supersede those items, and the segment that holds batch 40 is freed. This makes the repair obsolete.
+//! 4. The next start deletes the file if all its repairs are obsolete.
 
 use bytes::Bytes;
 use crc32fast::Hasher;
@@ -56,7 +56,7 @@ pub(crate) enum Loss {
     Blocks { offsets: Vec<u32> },
 }
 
-/// A group that a repair has quarantined. Its entries are discarded, and the replica must get its data from its peers.
+/// The state that a quarantined group keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct QuarantinedGroup {
     pub(crate) group: u32,
@@ -194,8 +194,8 @@ impl Repairs {
         here.next_back().map(|hole| &hole.loss)
     }
 
-    /// Returns whether a repair accounts for a problem that a verification of the log has found at this offset. The offset may be within
-    /// a hole. It may also be the hole's end, because missing batches are reported at the first batch after them.
+    /// Returns whether a hole covers this offset, at which a verification of the log has found a problem. A hole's end counts as
+    /// covered, because a verification reports missing batches at the first batch after them.
     pub(crate) fn covers(&self, segment: SegmentId, offset: u64) -> bool {
         let mut holes = self.list.iter().flat_map(|repair| &repair.holes);
         holes.any(|hole| {

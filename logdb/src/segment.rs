@@ -56,12 +56,13 @@ pub(crate) struct Segment {
     pub(crate) id: SegmentId,
     /// The file handle and the memory map, while the segment is open.
     handles: RefCell<OpenSegment>,
+    /// The length of the file, including the space that no batch occupies.
     pub(crate) file_bytes: u64,
     /// The sequence number of its first batch.
     first_sequence: u64,
     /// The start of each batch, in pages from the start of the file.
     batch_pages: Vec<u32>,
-    /// The offset of the next batch.
+    /// The byte offset after its last batch, where the next batch starts.
     pub(crate) end: u64,
     /// The bytes of its live items.
     pub(crate) live_bytes: u64,
@@ -124,9 +125,9 @@ pub(crate) struct SegmentTable {
     segments: VecDeque<Segment>,
     /// The batches that have no position in a segment yet, by sequence number.
     unwritten: BTreeMap<u64, Unwritten>,
-    /// Compaction is worthwhile once the batch with this sequence number is durable. A batch is recorded here in two cases:
-    /// - It has superseded the last live item of a segment.
-    /// - It has raised `superseded_bytes` to the size of a segment.
+    /// The sequence number of a batch that makes compaction worthwhile as soon as it is durable. Two kinds of batch do that:
+    /// - One that has superseded the last live item of a segment.
+    /// - One that has raised `superseded_bytes` to the size of a segment.
     compact_after: Option<u64>,
     /// The bytes that were superseded since `compact_after` was last set.
     superseded_bytes: u64,
@@ -332,15 +333,17 @@ impl SegmentTable {
     /// Returns the oldest segment that recovery would need after a crash at this moment.
     pub(crate) fn oldest_needed(&self, durable: u64) -> SegmentId {
         let active = self.active().id;
-        let mut old = self.segments.iter().take_while(|s| s.id < active);
-        old.find(|s| !s.is_dead(durable)).map_or(active, |s| s.id)
+        let mut full_segments = self.segments.iter().take_while(|s| s.id < active);
+        full_segments
+            .find(|s| !s.is_dead(durable))
+            .map_or(active, |s| s.id)
     }
 
-    /// Returns whether compaction may have work. The result is true in two cases:
+    /// Returns whether compaction may have work. Each batch's header names the oldest segment that recovery needs, and
+    /// `oldest_published` is that segment according to the newest durable batch. The result is true in two cases:
     ///
     /// - Batch `compact_after` has become durable. This is reported only once.
-    /// - The table still has a segment before `oldest_published`, which is the oldest needed segment according to the header of the
-    ///   newest durable batch.
+    /// - The table still has a segment before `oldest_published`.
     pub(crate) fn take_compaction_hint(
         &mut self,
         durable: u64,

@@ -1,6 +1,7 @@
-//! The directory with the snapshot files of all groups of a node, which implements the engine's `SnapshotStore`. A file is *listed*
-//! (visible to readers) once it is complete and durable. A local snapshot is written from a *view*, which is a group's state at one
-//! index.
+//! `SnapshotDir`, the directory with the snapshot files of all groups of a node. It implements the engine's `SnapshotStore`.
+//!
+//! A file is *listed* once it is complete and durable: it enters an in-memory table, and readers see only the files in that table.
+//! A local snapshot is written from a *view*, which is a group's state at one index.
 //!
 //! The diagram shows the four main operations, for a snapshot of group 7 at index 90. The last number makes a temporary name unique.
 //!
@@ -21,7 +22,7 @@
 //!   next older snapshot becomes the newest again.
 //! - A failed sync is never retried. The file is deleted instead.
 //! - Any complete file is a valid snapshot, because the committed state up to an index never changes. A file is therefore safe to
-//!   use even if a crash has interrupted its publication or deletion.
+//!   use even if a crash has interrupted its listing or deletion.
 //!
 //! The directory belongs to one log, and has no lock of its own. A process must hold that log's lock before it opens the directory.
 
@@ -153,13 +154,13 @@ impl SnapshotDir {
         incarnation: u64,
         limits: Limits,
     ) -> Result<Arc<Self>, Error> {
-        // The directory gets its own account of free space. Only `open_beside_store` shares one with the state machine.
+        // The directory tracks the free disk space on its own. Only `open_beside_store` shares that task with the state machine.
         let claims = SpaceClaims::without_store(Arc::clone(&disk), limits.reserve_bytes);
         Self::open_with_claims(claims, disk, incarnation, limits)
     }
 
-    /// Opens a directory that shares its volume with the state machine's *store*, the files in which it keeps its own state. `account`
-    /// tracks the free space for both, and `state_bytes` returns the size of a group's state.
+    /// Opens a directory that shares its volume with the state machine's own data files, which this method's name calls the *store*.
+    /// `account` tracks the free space for both, and `state_bytes` returns the size of a group's state.
     #[doc(hidden)]
     pub fn open_beside_store(
         dir: &Path,
@@ -187,8 +188,8 @@ impl SnapshotDir {
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        // A group keeps only one corrupt file: the last one that this loop meets. The sort puts `Damaged` names before `Complete` ones,
-        // so a newly found corrupt file replaces one that was set aside earlier.
+        // A `Damaged` name belongs to a file that an earlier process has set aside. A group keeps only one corrupt file, for diagnosis:
+        // the last one that this loop meets. The sort puts `Damaged` before `Complete`, so a newly found corrupt file is the one kept.
         names.sort_unstable();
         for name in names {
             match name {
@@ -243,7 +244,7 @@ fn is_directory_or_missing(kind: io::ErrorKind) -> bool {
     matches!(kind, io::ErrorKind::IsADirectory | io::ErrorKind::NotFound)
 }
 
-/// Converts an I/O error, and distinguishes a full disk from a failing one. `bytes` is the total space that the file needs.
+/// Converts an I/O error, and distinguishes a full disk from a failing one. `bytes` is the space that the file is known to need.
 fn to_snapshot_error(error: io::Error, bytes: u64) -> SnapshotError {
     match error.kind() {
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -292,15 +293,16 @@ impl SnapshotStore for SnapshotDir {
         let writer = Writer::begin(temporary, &header);
         let mut writer = writer.map_err(|error| to_snapshot_error(error, 0))?;
         let written = view.write_to(&mut writer);
-        let bytes = writer.bytes();
+        let bytes_so_far = writer.bytes();
         let temporary = written.and_then(|()| writer.finish());
-        let temporary = temporary.map_err(|error| to_snapshot_error(error, bytes))?;
-        self.files.publish(temporary, header)?;
+        let temporary = temporary.map_err(|error| to_snapshot_error(error, bytes_so_far))?;
+        self.files.publish(temporary, header)?; // renames and lists the file
         self.files.metrics.saved.inc();
         Ok(())
     }
 
     fn verify(&self, group: GroupId, index: Index) -> Result<(), SnapshotError> {
+        // `origin` identifies the listed file, and sets it aside if a read finds corruption.
         let (opened, origin) = self.files.open(group, index)?;
         opened.verify().map_err(|error| origin.on_read_error(error))
     }

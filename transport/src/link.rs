@@ -1,6 +1,7 @@
 //! A link holds the state for one peer under one lock: its addresses, its current connection, and its send queue.
 //!
-//! The connection carries the Raft messages of all groups, packed into *frames*. A connection's *generation* is its serial number.
+//! The connection carries the Raft messages of all groups, packed into **frames**. A connection's **generation** is its serial number.
+//! The **observer** is the engine's callback for received messages and connection events.
 //!
 //! ```text
 //!            connect(address)                          another connect closes the older connection
@@ -9,8 +10,8 @@
 //!    └──── disconnect(generation n) ─┘     a disconnect of an older generation is ignored
 //! ```
 //!
-//! Each transition is atomic, and the observer (the receiver of connection events) is notified under the same lock. An ending
-//! connection therefore cannot close the queue of its successor, and the observer sees the events of both in order.
+//! Each transition happens under the link's lock, and so does the notification of the observer. An ending connection therefore
+//! cannot close the queue of its successor, and the observer sees the events of both in order.
 //!
 //! # Dialling
 //!
@@ -21,7 +22,7 @@
 //!
 //! | Source | Content | Stored in the link |
 //! |---|---|---|
-//! | The node's **address book** | The last known address of each registered node. A dial tries it first. | No |
+//! | The node's **address book** | The last known address of each node in the cluster's registry. A dial tries it first. | No |
 //! | An **introduced** address | The address in the peer's introduction. | Yes |
 //! | The **named** addresses | The addresses that the memberships of this node's groups list for the peer. | Yes |
 //!
@@ -29,10 +30,14 @@
 //!
 //! # Sending
 //!
-//! Two parties write to the socket. The **connection's task** can send every frame. A **sending thread**, which is any thread that
-//! queues messages, may write a small frame itself. Under a light load, messages that are not urgent may be **deferred** for a few
-//! milliseconds, so that they share a frame ([`crate::deferral`]). A message is **due** when it should be sent without
-//! further delay.
+//! 1. A **sending thread**, which is any thread with messages for the peer, queues them (`push`).
+//! 2. The **connection's task** takes them from the queue (`take_items`), and writes them to the socket as a frame.
+//!
+//! `push_deferring` adds two optimizations for a light load:
+//!
+//! - A message that is not urgent may be **deferred** for a few milliseconds, so that it shares a frame with others
+//!   ([`crate::deferral`]). A message is **due** if it is urgent, or if its delay has ended.
+//! - The sending thread may write a small frame itself, instead of waking the connection's task. This is a **direct write**.
 
 use std::num::NonZeroU64;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -67,7 +72,7 @@ use crate::traffic::Traffic;
 /// A sending thread writes to the socket itself only if the queue holds at most this many bytes.
 const MAX_DIRECT_BYTES: usize = 64 << 10;
 
-/// Holds the observer, which receives incoming messages and connection events.
+/// The shared cell that holds the observer.
 pub type ObserverSlot = Arc<Mutex<Option<Arc<dyn TransportObserver>>>>;
 
 /// The state that all parts of a transport share.
@@ -76,13 +81,13 @@ pub struct Common {
     pub config: Config,
     /// The credentials with which this node and its peers authenticate.
     pub credentials: Credentials,
-    /// The address that this node announces to its peers. The host may be empty, as in [`Config::advertise`].
+    /// The address that this node announces to its peers. Its host may be empty; see [`Config::advertise`].
     pub own: PeerAddress,
     /// The transport's metrics.
     pub metrics: Metrics,
     /// The observer. It is `None` before the start and after the shutdown, when nothing is delivered.
     pub observer: ObserverSlot,
-    /// Decides which nodes may connect. It also holds the address book (`book`), with the last known addresses of registered nodes.
+    /// Decides which nodes may connect. It also holds the address book (`book`).
     pub admission: Admission,
     /// A random id of this process. It distinguishes two processes that run on copies of one data directory.
     pub process: NonZeroU64,
@@ -132,8 +137,9 @@ pub struct Link {
 
 #[derive(Default)]
 struct State {
+    /// The peer's named and introduced addresses.
     addresses: Addresses,
-    /// The number of the newest connection. It rises with each connection, and at shutdown.
+    /// The generation of the newest connection. It rises with each connection, and at shutdown.
     generation: u64,
     /// The current connection, if one is up.
     connection: Option<Connection>,
@@ -155,7 +161,7 @@ struct Connection {
     deferral: Deferral,
     /// The metric for the size of `queue`.
     queue_gauge: Gauge,
-    /// The write half of the socket, for sending threads. The connection's task owns it, and sets this field when it starts.
+    /// The write half of the socket, for direct writes. The connection's task owns it, and sets this field when it starts.
     frame_writer: Weak<AsyncMutex<FrameWriter>>,
     /// Wakes the connection's task when it has a frame to send, or a timer to set.
     wake_task: Arc<Notify>,
@@ -167,7 +173,7 @@ impl Connection {
             .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
     }
 
-    /// Moves about one frame of due messages from the queue to `items`.
+    /// Moves about one frame of due messages from the queue to `items`. An `Item` is a queued message with its group.
     fn take_due(&mut self, items: &mut Vec<Item>, config: &Config) {
         self.deferral
             .take(&mut self.queue, items, config.frame_bytes);
@@ -302,7 +308,10 @@ impl Link {
     /// connection's address, the one from the address book, and those that the link stores.
     pub fn addresses(&self) -> Vec<PeerAddress> {
         let state = self.state.lock();
-        let current = state.connection.iter().map(|up| &up.address);
+        let current = state
+            .connection
+            .iter()
+            .map(|connection| &connection.address);
         let mut all: Vec<PeerAddress> = current.cloned().collect();
         let from_address_book = self.common.admission.book.best(self.node);
         for address in from_address_book.iter().chain(state.addresses.all()) {
@@ -325,8 +334,8 @@ impl Link {
         state.connection.as_ref()?.peer.client_address.clone()
     }
 
-    /// Returns the number of received frames, by which the engine detects a silent peer. Returns `None` if the peer is not
-    /// connected, or if its protocol version (`minor`) is too old to send a frame at least every 200 ms.
+    /// Returns the number of received frames, by which the engine detects a silent peer. A peer normally sends a frame at least every
+    /// 200 ms. Returns `None` if the peer's protocol version (`minor`) is too old for that, or if the peer is not connected.
     pub(crate) fn liveness_counter(&self) -> Option<u64> {
         let pings_frequently =
             self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
@@ -395,7 +404,8 @@ impl Link {
         self.changed.notify_waiters();
     }
 
-    /// Records that an introduction to `address` has failed, and moves to the next address. No failure is counted or reported.
+    /// Records that this node could not send its introduction to `address`, so that the next attempt uses the next stored address.
+    /// No failure is counted or reported.
     pub fn on_not_introduced(&self, address: &PeerAddress) {
         self.state.lock().addresses.on_failure(address);
     }
@@ -452,11 +462,11 @@ impl Link {
             queue_bytes,
             ..
         } = &self.common.metrics;
-        let up = state.connection.as_ref();
-        let bytes = up.map_or(0, |up| up.queue.bytes());
+        let connection = state.connection.as_ref();
+        let bytes = connection.map_or(0, |connection| connection.queue.bytes());
         connected
             .get_or_create(&self.label)
-            .set(i64::from(up.is_some()));
+            .set(i64::from(connection.is_some()));
         queue_bytes
             .get_or_create(&self.label)
             .set(bytes.try_into().unwrap_or(i64::MAX));
@@ -465,16 +475,17 @@ impl Link {
     /// Queues messages for the peer. Returns the dropped messages that a leader must send again: appends, and requests to quiesce
     /// (to pause the timers of an idle group).
     ///
-    /// A message is dropped if the queue is full for its priority class, if the peer's version cannot decode it, or if there is no
-    /// connection. Raft resends lost messages, and a message that waited through a long outage would be stale.
+    /// A message is dropped in three cases:
+    ///
+    /// - The queue is full for messages of its priority.
+    /// - The peer's protocol version cannot decode it.
+    /// - No connection is up. Raft resends lost messages, and a message that waited through a long outage would be stale.
     pub fn push(&self, mut envelopes: Vec<Envelope>) -> Vec<Unsent> {
         self.push_deferring(envelopes.drain(..), None)
     }
 
-    /// Like [`Self::push`], with two optimizations for a light load. Both are off if `may_defer` is `None`:
-    ///
-    /// - The messages for which `may_defer` returns true may be deferred.
-    /// - The calling thread writes a small frame to the socket itself.
+    /// Like [`Self::push`], but defers the messages for which `may_defer` returns true, and makes a direct write if possible.
+    /// If `may_defer` is `None`, it does neither.
     pub(crate) fn push_deferring(
         &self,
         mut envelopes: std::vec::Drain<'_, Envelope>,
@@ -487,30 +498,33 @@ impl Link {
         let mut to_resend = Vec::new();
         let mut state = self.state.lock();
         let is_up = state.connection.is_some();
-        // The closure runs for each message, and updates the traffic counters of the message's group.
+        // The traffic counters of each message's group record it as sent if a connection is up, and else as unsent.
         self.traffic
             .count(self.node, envelopes.as_slice(), |counters, bytes| {
                 counters.sent_bytes += if is_up { bytes } else { 0 };
                 counters.unsent += u64::from(!is_up);
             });
-        if let Some(up) = &mut state.connection {
-            let had_deadline = up.deferral.deadline().is_some();
+        if let Some(connection) = &mut state.connection {
+            let had_deadline = connection.deferral.deadline().is_some();
             while let Some(envelope) = envelopes.next() {
                 // Load the following messages into the CPU cache.
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
-                let peer_can_decode = codec::is_known(&envelope.message, up.peer.minor);
+                let peer_can_decode = codec::is_known(&envelope.message, connection.peer.minor);
                 let resend_if_dropped = Unsent::of(&envelope); // `None` if no resend is needed
                 let enqueue = || {
                     if may_defer.is_some_and(|may_defer| may_defer(&envelope)) {
-                        up.deferral.push_deferred(
+                        connection.deferral.push_deferred(
                             envelope.into(),
-                            &mut up.queue,
+                            &mut connection.queue,
                             config,
                             Instant::now(),
                         )
                     } else {
-                        up.deferral
-                            .push_urgent(envelope.into(), &mut up.queue, config)
+                        connection.deferral.push_urgent(
+                            envelope.into(),
+                            &mut connection.queue,
+                            config,
+                        )
                     }
                 };
                 if peer_can_decode && enqueue().is_ok() {
@@ -520,16 +534,16 @@ impl Link {
                 }
             }
             // For a direct write, the messages are taken under the link's lock. They are written below, after its release.
-            if allows_direct_write && let Some(mut frame_writer) = up.try_lock_writer() {
-                up.take_due(&mut frame_writer.items, config);
-                direct_write = Some((frame_writer, Arc::clone(&up.wake_task)));
+            if allows_direct_write && let Some(mut frame_writer) = connection.try_lock_writer() {
+                connection.take_due(&mut frame_writer.items, config);
+                direct_write = Some((frame_writer, Arc::clone(&connection.wake_task)));
             }
             // The connection's task must send the messages that are still due, or set a timer for newly deferred ones.
-            let needs_timer = !had_deadline && up.deferral.deadline().is_some();
-            if up.deferral.is_due() || needs_timer {
-                up.wake_task.notify_one();
+            let needs_timer = !had_deadline && connection.deferral.deadline().is_some();
+            if connection.deferral.is_due() || needs_timer {
+                connection.wake_task.notify_one();
             }
-            up.update_queue_gauge();
+            connection.update_queue_gauge();
         } else {
             // All messages are dropped, and were counted as `unsent` above. `on_unsent` keeps a separate count of the heartbeats.
             self.traffic.on_unsent(envelopes.as_slice());
@@ -569,15 +583,17 @@ impl Link {
         items: &mut Vec<Item>,
     ) -> Result<TakenItems, Error> {
         let mut state = self.state.lock();
-        let up = state.connection_of(generation);
-        let up = up.ok_or(Error::Replaced(self.node))?;
-        up.deferral.on_timer(&mut up.queue, Instant::now());
-        up.take_due(items, &self.common.config);
+        let connection = state.connection_of(generation);
+        let connection = connection.ok_or(Error::Replaced(self.node))?;
+        connection
+            .deferral
+            .on_timer(&mut connection.queue, Instant::now());
+        connection.take_due(items, &self.common.config);
         if items.is_empty() {
-            let wake_task = Arc::clone(&up.wake_task);
+            let wake_task = Arc::clone(&connection.wake_task);
             return Ok(TakenItems::Nothing { wake_task });
         }
-        up.update_queue_gauge();
+        connection.update_queue_gauge();
         Ok(TakenItems::Messages)
     }
 
@@ -587,8 +603,8 @@ impl Link {
         generation: u64,
         frame_writer: &Arc<AsyncMutex<FrameWriter>>,
     ) {
-        if let Some(up) = self.state.lock().connection_of(generation) {
-            up.frame_writer = Arc::downgrade(frame_writer);
+        if let Some(connection) = self.state.lock().connection_of(generation) {
+            connection.frame_writer = Arc::downgrade(frame_writer);
         }
     }
 
@@ -599,8 +615,8 @@ impl Link {
 
     /// Frees the queue's spare memory. The connection's task calls this when it has sent nothing for a whole ping period.
     pub fn on_idle(&self) {
-        if let Some(up) = &mut self.state.lock().connection {
-            up.queue.shrink_to_fit();
+        if let Some(connection) = &mut self.state.lock().connection {
+            connection.queue.shrink_to_fit();
         }
     }
 
@@ -629,12 +645,12 @@ impl Link {
         self.wait_until(|state| state.connection.is_none()).await;
     }
 
-    async fn wait_until(&self, holds: impl Fn(&State) -> bool) {
+    async fn wait_until(&self, condition: impl Fn(&State) -> bool) {
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable(); // so that a change after the check below is not missed
-            if holds(&self.state.lock()) {
+            if condition(&self.state.lock()) {
                 return;
             }
             changed.await;

@@ -7,9 +7,9 @@
 //!
 //! | Source | Stored in | Set by |
 //! |---|---|---|
-//! | The membership of one of this node's groups lists it: a *named* address. | The link | [`Links::name`] |
-//! | The peer's introduction: an *introduced* address, which is dropped after one failure. | The link | `Links::introduce` |
-//! | The cluster's registry of nodes, or the last handshake with a peer that it lists. | This node's *address book* | Other modules |
+//! | The memberships of this node's groups, which give *named* addresses | The link | [`Links::name`] |
+//! | The peer's introduction, which gives an *introduced* address | The link, until one dial of it fails | `Links::introduce` |
+//! | The cluster's registry of nodes, updated by handshakes with those nodes | This node's *address book* | Other modules |
 //!
 //! The dial task runs only while the link itself stores an address. The address book starts no task, but each dial tries the book's
 //! addresses before the link's.
@@ -227,7 +227,7 @@ impl Links {
     /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned it.
     ///
     /// # Errors
-    /// The peer has no link yet, and `Config::unnamed_peers` links already have neither a named nor an introduced address.
+    /// The peer has no link yet, and the number of links without a stored address has reached `Config::unnamed_peers`.
     pub async fn serve(
         &self,
         node: NodeId,
@@ -240,7 +240,7 @@ impl Links {
             let without_address = links.values().filter(|link| link.lacks_address());
             let max_without_address = self.common.config.unnamed_peers;
             if !links.contains_key(&node) && without_address.count() >= max_without_address {
-                // The text refers to peers that are in no membership of this node's groups.
+                // "No group names" a peer if no membership of this node's groups lists it.
                 return Err(Error::Refused(
                     "too many peers are connected that no group names",
                 ));
@@ -283,10 +283,10 @@ async fn dial_forever(link: &Link) {
         match handshake::connect_for_messages(common, link.node, &address).await {
             Ok((stream, peer)) => {
                 backoff.reset();
-                // The dial tries the address book before `address`, so the peer may have responded at another address. In that case,
-                // the book now lists the other address first.
-                // - `Reached::Dialled` makes the link record that its own `address` works.
-                // - `Reached::Told` passes an address from outside the link, and leaves the link's addresses unchanged.
+                // The dial tries the address book before `address`, so the peer may have responded at either:
+                // - If the book's best address differs from `address`, it counts as the one that worked (`Reached::Told`). The link's
+                //   own addresses stay unchanged.
+                // - Otherwise the link records that `address` works (`Reached::Dialled`).
                 let book_address = common.admission.book.best(link.node);
                 let other_address = book_address.filter(|in_book| *in_book != address);
                 let reached = other_address.map_or(Reached::Dialled(address), Reached::Told);

@@ -21,7 +21,7 @@ const BACKLOG: u32 = 1024;
 
 /// Returns the address in a `unix` or `unixs` URL, and whether it uses TLS. All text after the scheme is the path.
 ///
-/// A Unix socket has no port. The returned address may be announced to peers, where port 0 means "no address", so it gets port 1.
+/// A Unix socket has no port, so the address gets the placeholder port 1. Port 0 would mean "no address" when announced to peers.
 pub fn parse_unix_url(url: &str) -> Option<(PeerAddress, bool)> {
     let (scheme, path) = url.trim().split_once(':')?;
     let path = path.strip_prefix("//").unwrap_or(path);
@@ -91,7 +91,7 @@ impl Bound {
         }
         let dual_stack_if_wildcard = is_wildcard(host).then(|| listen_dual_stack(port));
         let listener = match dual_stack_if_wildcard {
-            None => TcpListener::bind((host, port)).await,
+            None => TcpListener::bind((host, port)).await, // a specific host
             // Any error except a busy port is taken to mean that the machine has no IPv6, so only IPv4 is served.
             Some(Err(error)) if error.kind() != ErrorKind::AddrInUse => {
                 TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await

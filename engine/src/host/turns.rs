@@ -6,6 +6,9 @@
 //!
 //! Ticks, rare kinds of input and large batches are left to the shard's thread. Under load, all inputs are left to that thread,
 //! so that they form batches in the mailbox. The load is measured in *calls*: clients' proposals and reads that await a response.
+//!
+//! The entry points are `run_shard` for the shard's thread, and `push_and_run` for a borrower. Both are methods of `Inner`, the state
+//! that all threads of the engine share.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -48,8 +51,8 @@ pub(super) struct ShardRunner<M: StateMachine> {
     calls: AtomicUsize,
     /// Whether `BUSY_CALLS` was exceeded since the last tick.
     is_busy: AtomicBool,
-    /// The wake-up messages that did not fit into the full mailbox. The replicas of an idle group suspend their timers, and such a
-    /// message restarts them.
+    /// The replicas of an idle group suspend their timers, and a peer's *wake-up message* restarts them. This field holds the wake-up
+    /// messages that did not fit into the full mailbox.
     pub wake_ups: WakeUps,
 }
 
@@ -181,7 +184,7 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::debug!("wake-up messages were dropped: the host is stopping");
         }
-        // `pulses` has a count of the frames received from each peer. An unchanged count tells the shard that a peer is silent.
+        // `pulses` counts the network frames received from each peer. An unchanged count tells the shard that a peer is silent.
         running.shard.on_pulses(&self.parts.transport.pulses());
         self.check_stall(shard_id, running.shard.log_wait_ticks(), stall);
         self.runners[shard_id]
@@ -189,7 +192,7 @@ impl<M: StateMachine> Inner<M> {
             .store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
-        // Some items are queued without waking the mailbox's thread. `run_maintenance` wakes it for them, and frees unused memory.
+        // A mailbox accepts some items without waking its thread. `run_maintenance` wakes the thread for them, and frees unused memory.
         self.mailboxes[shard_id].run_maintenance();
         self.apply_stages[shard_id].mailbox.run_maintenance();
     }

@@ -17,7 +17,8 @@ impl Group {
     /// A leader starts the transfer if `to` may lead, which means that it is a voter and stores the data. A request that names the
     /// leader itself cancels the transfer in progress. Any other request is ignored.
     pub(super) fn on_transfer(&mut self, to: NodeId) {
-        // An operator may have forced this leader's election after a loss of quorum. The old leader's read lease must end first.
+        // An operator may have forced this leader's election after a loss of quorum. The previous leader may then still hold a lease
+        // for reads, and no transfer starts until that lease has ended.
         if self.awaits_lease_end() {
             return;
         }
@@ -36,8 +37,8 @@ impl Group {
                 if previous_transferee == Some(to) {
                     return; // this transfer is already in progress
                 }
-                // `preferred_transferee` is set only if the transferee itself has requested the transfer. Each new transfer clears the
-                // field. `on_leadership_request`, which handles such a request, sets the field after this function has returned.
+                // `preferred_transferee` marks a transfer that the transferee itself has requested. If this transfer is one, the caller
+                // (`on_leadership_request`) sets the field afterwards.
                 leader.preferred_transferee = None;
                 self.election.elapsed = 0; // on a leader, this counter also times the transfer
                 if peer.matched == last {
@@ -54,7 +55,7 @@ impl Group {
         }
     }
 
-    /// Runs step 3: sends `TimeoutNow`, if the transferee has been found to have the whole log (`timeout_now_due`).
+    /// Sends `TimeoutNow` if the transferee has the whole log (`timeout_now_due`). The leader calls this after it has sent its appends.
     pub(super) fn send_timeout_now(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;

@@ -3,8 +3,9 @@
 //! A replica's Raft logic, its **core**, may need such entries for a lagging peer, or to apply them:
 //!
 //! ```text
-//! the core needs entries ─▶ a Fetch is queued ─▶ TurnEffects::fetches ─▶ a reader thread calls Log::read
-//! ─▶ ShardInput::Fetched ─▶ the core requests the entries again, and gets them
+//! the core asks for entries (blocks)  ─▶ a Fetch is queued, and the core gets nothing
+//! the fetch starts (take_startable)   ─▶ a reader thread calls Log::read
+//! the result arrives (on_fetched)     ─▶ the core asks again, and gets the entries
 //! ```
 //! A turn (one iteration of the shard's loop) must never wait for the disk. Otherwise:
 //! 1. A peer comes back after an outage, and lacks entries in a thousand groups.
@@ -13,8 +14,8 @@
 //!
 //! Fetches wait in one FIFO queue, so no group starves. [`crate::config::Config::fetch_bytes`] limits the bytes in flight.
 //!
-//! The shard collects the core's output (messages and entries to apply) after a result has arrived, and then drops the result.
-//! The core must use the entries for that output, or fetch them again.
+//! A result is not cached. After its arrival, the core produces its output once: messages, and entries to apply. The shard then drops
+//! the result (`drop_results`), and a later request for these entries starts a new fetch.
 
 use std::collections::{BTreeMap, VecDeque};
 

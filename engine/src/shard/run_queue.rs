@@ -20,7 +20,7 @@ use crate::types::{GroupId, Index};
 
 /// The minimum capacity to which the queue shrinks, as a number of steps.
 const MIN_CAPACITY: usize = 64;
-/// The number of groups whose entries in the table of replicas are prefetched together.
+/// The number of groups that are looked up together in advance, to load their slots of `Shard::groups` into the CPU cache.
 const LOOKUP_BATCH: usize = 16;
 /// The first step of a `StepRange` is prefetched this many ranges before it runs.
 const STEP_PREFETCH_DISTANCE: usize = 16;
@@ -52,7 +52,8 @@ struct StepRange {
 pub(super) struct RunQueue<P, R> {
     /// The steps in order of arrival.
     steps: Vec<Step<P, R>>,
-    /// Divides `steps` by group. Sorting these ranges brings each group's steps together without moving them.
+    /// Divides `steps` by group. For example, steps for the groups 7, 7, 3, 7 form three ranges. Sorting the ranges brings each group's
+    /// steps together without moving them.
     ranges: Vec<StepRange>,
 }
 
@@ -126,29 +127,28 @@ impl<P, R> Shard<P, R> {
         let ranges_by_group = queue
             .ranges
             .chunk_by(|left, right| left.group == right.group);
-        // Two copies of that iterator serve only for prefetching:
-        // - `groups_to_look_up` runs ahead of the loop, for part 1 below. It skips three groups, because part 2 looks up the next three.
-        // - `later_groups` yields the groups after the current one, for part 2.
+        // Each iteration of the loop handles one group. It first prefetches the data of later groups into the CPU cache, which affects
+        // only the speed. The next three variables are the cursors of that prefetching.
         let mut later_groups = ranges_by_group.clone();
+        // The look-ups in advance skip the first three groups, which `groups.prefetch` reaches at once.
         let mut groups_to_look_up = ranges_by_group
             .clone()
             .skip(3)
             .map(|ranges| ranges[0].group);
         let mut ranges_done = 0_usize;
         for (groups_done, ranges) in ranges_by_group.enumerate() {
-            // The data of later iterations is prefetched into the CPU cache in three parts, which affect only the speed.
-            // 1. The entries in the table of replicas.
+            // Prefetch the slots of the next batch of groups in `self.groups`, the table of replicas.
             if groups_done % LOOKUP_BATCH == 0 {
                 self.groups
                     .prefetch_table_entries(groups_to_look_up.by_ref().take(LOOKUP_BATCH));
             }
-            // 2. The replicas of the groups after this one.
+            // Prefetch the replicas of the next three groups.
             later_groups.next(); // skips the current group
             self.groups
                 .prefetch(later_groups.clone().map(|ranges| ranges[0].group));
-            // 3. The steps of later ranges, and their messages. This part runs once for each range of the current group.
-            //    `step_ahead(n)` is the first step of the range that comes `n` places later.
+            // Prefetch later steps and their messages. The cursor `ranges_done` advances once for each range of the current group.
             for _ in ranges {
+                // Returns the first step of the range that is `distance` ranges after the cursor.
                 let step_ahead = |distance: usize| {
                     queue
                         .steps

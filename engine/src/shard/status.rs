@@ -50,8 +50,8 @@ pub struct GroupStatus {
     /// The reason why the replica does not serve, if its data in the state machine or in the log is unusable. The node tries to
     /// repair the replica automatically.
     pub failure: Option<GroupError>,
-    /// The index of the replica's membership, and the index and term of its last entry. An operator who recovers a group from a loss
-    /// of quorum copies this value into the request. The request is refused if the replica has changed since the operator saw this status.
+    /// The replica's position as the operator sees it: the index of its membership, and the index and term of its last entry.
+    /// A request to recover the group from a loss of quorum must quote this value, and is refused if the position has changed since.
     pub seen: RecoveryBasis,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
@@ -96,8 +96,10 @@ pub struct GroupSummary {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Returns the failure that the status shows. That is the replica's recorded failure, if it has one. A replica that has lost its
-    /// state machine's data also counts as failed until another node leads, because only that leader can send it a snapshot.
+    /// Returns the failure that the status shows, which is normally the replica's recorded failure.
+    ///
+    /// A replica that has lost its state machine's data needs a snapshot from a leader on another node. While it knows no such leader,
+    /// it counts as failed too.
     fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         // A joining replica also needs a snapshot, but only because it still waits for its first state.

@@ -9,6 +9,9 @@
 //!
 //! The claim for a snapshot file is called a *loan*, because the account can *recall* (revoke) it when space is short. The file must
 //! then be deleted.
+//!
+//! The account's *ledger* holds the volume's free bytes, and one record for each claim. `Account::measure` refreshes the free bytes
+//! from the file system.
 
 use std::sync::Arc;
 
@@ -19,7 +22,7 @@ use super::{Account, NoRoom, Priority};
 #[derive(Debug)]
 pub struct Claim {
     account: Arc<Account>,
-    /// The key of this claim's record in the account's table (its `ledger`). That record counts the unwritten and the written bytes.
+    /// The key of this claim's record in the ledger. That record counts the unwritten and the written bytes.
     id: u64,
 }
 
@@ -29,8 +32,8 @@ impl Claim {
         Self { account, id }
     }
 
-    /// Claims `bytes` more. `priority` determines how much space must stay free for more important work, and the call fails if less
-    /// would remain. Queries the file system, and may block.
+    /// Claims `bytes` more, or fails if too little space would remain. A lower `priority` must leave more space for other work.
+    /// Queries the file system, and may block.
     pub fn extend(&self, priority: Priority, bytes: u64) -> Result<(), NoRoom> {
         self.account.measure();
         let mut ledger = self.account.ledger.lock();
@@ -54,8 +57,8 @@ impl Claim {
 
     /// Records that the file is complete, and releases the claimed bytes that were not written.
     ///
-    /// A snapshot from a peer still has to be installed, which makes the state machine's files grow. The loan records that growth as
-    /// `growth_bytes`, and that many bytes stay claimed.
+    /// The loan for a peer's snapshot keeps `growth_bytes` claimed. The state machine's own files grow by that much when it installs
+    /// the snapshot.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.update(self.id, |record| {
             record.unwritten_bytes = record.loan.map_or(0, |loan| loan.growth_bytes);

@@ -70,7 +70,7 @@ impl Opened {
     /// Reads and verifies a file's header and trailer.
     pub(crate) fn read(file: Arc<dyn DiskFile>) -> Result<Self, ReadError> {
         let bytes = file.len()?;
-        let mut fixed_header = [0; HEADER_BYTES]; // the header without its membership
+        let mut fixed_header = [0; HEADER_BYTES]; // the rest of the header is the group's membership, of variable length
         file.read_exact_at(&mut fixed_header, 0)?;
         let membership_bytes = Header::membership_bytes(&fixed_header)?;
         let chunks_start = (HEADER_BYTES + membership_bytes) as u64;

@@ -167,7 +167,7 @@ struct Connection {
     incoming: Incoming,
     /// The bytes that were sent, but that the receiver has not read yet.
     unread: BytesMut,
-    /// The contents of the file that was offered last.
+    /// The contents of the last offered file. An offer from `arbitrary_offer` has no file, and leaves this field unchanged.
     file: Bytes,
     /// The number of bytes of `file` that the receiver has acknowledged.
     acked: u64,
@@ -176,7 +176,7 @@ struct Connection {
 impl Connection {
     fn new(receiver: &Arc<Receiver>) -> Self {
         let node = |id| NodeId::new(id).expect("not 0");
-        // The ids of the two nodes, and of the sender's data directory (`incarnation`), are arbitrary.
+        // These values are arbitrary. `incarnation` is the id of the sender's data directory.
         let ends = Ends {
             from: node(1),
             incarnation: 7,

@@ -18,8 +18,8 @@
 //!    `RemovalNotice`.
 //! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! Messages can be lost, so the replica repeats steps 2 and 3 in periodic *rounds*. Once the first notice has arrived, most rounds
-//! skip step 2 (`ROUNDS_PER_PROPOSAL`).
+//! Messages can be lost, so the replica repeats steps 2 and 3 in periodic *rounds* (`request_own_removal`). Once the first notice has
+//! arrived, most rounds skip step 2 (`ROUNDS_PER_PROPOSAL`). The round before each periodic proposal also repeats step 1.
 //!
 //! The procedure is safe because the other members commit the removal without this replica. Every later election thus needs the vote
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
@@ -47,11 +47,10 @@ const ROUNDS_PER_PROPOSAL: u32 = 4;
 pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     latest_leader: Option<(Term, NodeId)>,
-    /// The highest commit index that a leader has confirmed. The replica requests the barrier repeatedly, so it gets several such
-    /// indexes. The lowest one is its barrier.
+    /// The highest commit index in a response to a barrier request. The proposal of the removal carries this index, and the leader
+    /// refuses the proposal if the membership has changed at a later index.
     ///
-    /// The proposal of the removal carries the highest one. The leader refuses that proposal if the membership has changed at a later
-    /// index.
+    /// The barrier itself is the lowest index in those responses. After responses with 30 and 45, it is 30, and this field is 45.
     highest_barrier_index: Index,
     /// The number of rounds so far. The first round begins when the replica has its barrier.
     rounds: u32,
@@ -73,7 +72,7 @@ impl Group {
             rejoin_as: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
-        // The barrier is not known yet. The nonce identifies the responses to this replica's requests for it.
+        // The barrier's term and index (`entry`) are not known yet. The nonce identifies the responses to this replica's requests.
         let nonce = self.rng.random();
         let barrier = Barrier::new(nonce, /* entry */ None);
         self.lifecycle.await_membership(barrier, Some(quarantine)); // The quarantine begins here.
@@ -89,7 +88,7 @@ impl Group {
 
     /// Whether a removal notice from a peer with this applied index may be outdated.
     ///
-    /// A notice counts only if the barrier is known, and the sender has applied the log up to it. Otherwise:
+    /// A notice counts only if the barrier is known, and the sender has applied the log up to it. That rule prevents this:
     ///
     /// 1. The node is removed at index 10, and rejoins at index 20. The quarantined replica has forgotten both changes.
     /// 2. A lagging peer has applied only index 15, and reports the removal at index 10.
@@ -120,7 +119,7 @@ impl Group {
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
-                // A quarantined replica may have lost its log, so it cannot compare that log with the sender's.
+                // A quarantined replica may have lost its log, so it cannot tell whether the sender has all committed entries.
                 self.on_membership_report(
                     from,
                     term,
@@ -167,7 +166,7 @@ impl Group {
         let has_notices = notices.is_some_and(RemovalNotices::has_senders);
         if is_periodic_proposal_due || !has_notices {
             let remove = vec![Change::Remove(self.node)];
-            // The leader refuses the proposal if the membership has changed after the `expected` index. Otherwise:
+            // The leader refuses the proposal if the membership has changed after the `expected` index. That check prevents this:
             // 1. A copy of the proposal is delayed in the network.
             // 2. The replica is removed, and joins again.
             // 3. The copy removes the new replica. One more failure at that moment leaves the group without a quorum.

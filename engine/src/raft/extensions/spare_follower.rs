@@ -7,8 +7,9 @@
 //!
 //! The leader chooses the needed follower by two rules:
 //!
-//! 1. If a client of one follower's node waits for an entry or a commit index, that follower is needed, even if it is slow.
-//! 2. Otherwise the follower that last responded first is needed. The two thus swap roles if the spare one is first despite its delay.
+//! 1. A client may be connected to a follower's node, and wait there for an entry to commit. That follower is needed, even if it is slow.
+//! 2. Otherwise the faster follower is needed: the one that was first to acknowledge the latest entry or heartbeat. The two thus swap
+//!    roles if the spare one responds first despite its delay.
 //!
 //! If the needed follower stalls, writes commit only through the delayed messages to the spare one. This slows at most five writes:
 //! the needed follower then lacks more than `MAX_LAG_ENTRIES` (4) committed entries, and no further message is delayed.
@@ -35,9 +36,10 @@ impl Group {
         let (configuration, commit) = (&self.configuration, self.log.commit());
         // `pending_conf_change` is an upper bound for the indexes of all unapplied configuration changes.
         let are_conf_changes_committed = leader.pending_conf_change < commit;
-        // One follower is enough only among three voters, none of them a witness (a voter without data). No leadership transfer and
-        // no configuration change may be in progress.
-        // The quorum is then the leader and that follower, so the leader's own disk must not lag behind the commit index.
+        // One follower is enough only under these conditions:
+        // - The group has three voters, and none of them is a witness (a voter without data).
+        // - No leadership transfer and no configuration change is in progress. `outgoing` is empty outside a joint configuration.
+        // - The leader's own disk has reached the commit index, because the quorum consists of the leader and that follower.
         let may_have_spare = configuration.voters.len() == 3
             && configuration.outgoing.is_empty()
             && configuration.witnesses.is_empty()
@@ -89,8 +91,8 @@ impl Group {
     pub(crate) fn may_defer(&self, to: NodeId, message: &Message) -> bool {
         match (&self.role, message) {
             (Role::Leader(leader), Message::AppendEntries { .. }) => leader.spare == Some(to),
-            // While a read round is open, heartbeats confirm the leadership for linearizable reads. The needed follower's response is
-            // enough for that, so the spare follower's heartbeat may be delayed. Any other heartbeat is sent at once.
+            // A read round is open while linearizable reads wait for heartbeats to confirm the leadership. The needed follower's
+            // response is enough for that, so the spare follower's heartbeat may be delayed. Any other heartbeat is sent at once.
             (Role::Leader(leader), Message::Heartbeat { .. }) => {
                 leader.spare == Some(to) && leader.reads.has_open_round()
             }

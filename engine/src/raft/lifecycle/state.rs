@@ -9,6 +9,8 @@
 //!
 //! A joining or quarantined replica cannot rely on its own log to know how far the group has come. It therefore asks the group for
 //! its current commit index, which a quorum must confirm. That index is the replica's **barrier**.
+//!
+//! A replica learns of its own removal from **removal notices**: messages in which peers report a membership that lacks the replica.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +34,7 @@ struct Details {
     awaiting: Option<AwaitingMembership>,
     /// This node's pending request to join or leave the group.
     membership_goal: Option<MembershipGoal>,
-    /// Peers' reports that the group has removed this replica: their configurations exclude it.
+    /// The removal notices that the replica has accepted.
     removal_notices: Option<RemovalNotices>,
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     rejoins_as: Option<Member>,
@@ -50,18 +52,19 @@ struct AwaitingMembership {
     ///
     /// - A joining replica votes only for a candidate whose log and applied configuration both reach the barrier. Its node may have
     ///   been a member before, and the candidate must have the committed entries that the node acknowledged then.
-    /// - A quarantined replica believes a report of its removal only if the sender has applied up to the barrier. An older report may
-    ///   concern an earlier removal, after which the replica has rejoined.
+    /// - A quarantined replica accepts a removal notice only if the sender has applied up to the barrier. An older notice may concern
+    ///   an earlier removal, after which the replica has rejoined.
     barrier: Barrier,
-    /// The highest log index that a leader has reported to a joining replica, or `None` before the first report. An append reports
-    /// its commit index, the response to a forwarded proposal reports the proposal's index, and a heartbeat reports zero.
+    /// A joining replica's estimate of when the group added it. The replica has no current membership that could tell, so it keeps the
+    /// highest index in a leader's messages: the commit index of an append, or the index assigned to a forwarded proposal.
+    /// The value is `None` until a leader has sent a message, and zero after heartbeats alone.
     ///
-    /// The replica has no current membership yet, so this index is its only evidence of when the group added it:
+    /// The value has three uses:
     ///
-    /// - A peer that has applied less may not know of the addition. The replica ignores that peer's report of its removal.
-    /// - The replica's request to leave carries this index, and the leader refuses it if the membership has changed since. A delayed
-    ///   request thus cannot remove a node that has rejoined.
-    /// - After any report, the group may count the replica as a member, so the node must not simply delete it.
+    /// - The replica ignores a removal notice from a peer that has applied less, because that peer may not know of the addition.
+    /// - The replica's request to leave carries the index. The leader refuses the request if the membership has changed at a later
+    ///   index, so a delayed request cannot remove a node that has rejoined.
+    /// - Once the value is set, the group may count the replica as a member, so the node must not simply delete it.
     leader_reported_index: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,
@@ -124,7 +127,7 @@ impl Lifecycle {
 
     /// Raises a joining replica's `leader_reported_index` to `index`. Does nothing for a member.
     ///
-    /// A quarantined replica never gets here, because `on_message_in_quarantine` handles the leader's messages instead.
+    /// This is never called for a quarantined replica, because `on_message_in_quarantine` handles the leader's messages instead.
     pub(in crate::raft) fn record_leader_index_if_joining(&mut self, index: Index) {
         if let Some(awaiting) = self.awaiting_mut() {
             let previous = awaiting.leader_reported_index.unwrap_or(Index::ZERO);

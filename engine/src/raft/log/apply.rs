@@ -3,14 +3,14 @@
 //! The log tracks two indexes: `applied <= applying`. Entries up to `applying` were handed to the apply stage, and entries up to
 //! `applied` were reported back as applied. In this file, the *state* is the state machine's data.
 //!
-//! No entries are handed out in four cases. The last two columns show whether the method of that name returns true:
+//! `take_committed` hands entries out, and `on_applied` receives the report. No entries are handed out in four cases:
 //!
-//! | Case | Field | `needs_snapshot` | `needs_or_restores_snapshot` |
-//! |---|---|---|---|
-//! | The state is lost. | `is_state_lost` | Yes | Yes |
-//! | An entry that was not handed out yet cannot be read from the disk. | `unreadable` | Yes | Yes |
-//! | A snapshot has arrived, and the state machine has yet to restore it. | `restoring_snapshot` | No | Yes |
-//! | The state machine cannot apply the next entry. | `is_halted` | No | No |
+//! | Case | Field of the log | The replica waits for |
+//! |---|---|---|
+//! | The state is lost. | `is_state_lost` | A snapshot |
+//! | An entry that was not handed out yet cannot be read from the disk. | `unreadable` | A snapshot |
+//! | A snapshot has arrived, and the state machine has yet to restore it. | `restoring_snapshot` | The end of the restore |
+//! | The state machine cannot apply the next entry. | `is_halted` | A newer program version, or a new state |
 //!
 //! [`crate::raft::extensions::refill`] describes how a replica recovers from these cases.
 
@@ -67,8 +67,8 @@ impl RaftLog {
         self.is_state_lost || self.applying < self.unreadable
     }
 
-    /// Returns the index of the last entry that is compacted or unreadable. The log can supply only later entries, so a snapshot must
-    /// reach this index to replace the state.
+    /// Returns the lowest index that a snapshot must reach to replace the state. It is the index of the last compacted or unreadable
+    /// entry, because the log can supply only the entries after that one.
     pub fn state_floor(&self) -> Index {
         self.compacted_index().max(self.unreadable)
     }
@@ -109,8 +109,8 @@ impl RaftLog {
         let is_stale = match self.restoring_snapshot {
             // During a restore, only the report for the snapshot's index counts.
             Some(snapshot_index) => index != snapshot_index,
-            // If the state is lost a second time between steps 2 and 3, the restore is abandoned, and `restoring_snapshot` is `None`.
-            // Only its index then reveals the stale report: 9 is beyond `applying`, which is 5.
+            // The state may be lost again between steps 2 and 3, which abandons the restore. The stale report is then recognized by
+            // its index: 9 is beyond `applying`, which step 2 has set to 5.
             None => self.is_state_lost && !(self.applied..=self.applying).contains(&index),
         };
         if is_stale {

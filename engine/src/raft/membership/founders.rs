@@ -149,7 +149,8 @@ impl Membership {
                 founders.roles == call_digests.roles
                     && common.all(|(in_call, present)| in_call.address == present.address)
             }
-            // The call has the present ids and roles, so only its addresses differ. It asks to correct them, and is no repetition.
+            // The founders are unknown. A call with the present ids and roles can differ only in its addresses. It asks to correct
+            // them, and is no repetition.
             None if Digests::of(&self.members).roles == call_digests.roles => false,
             None => common.count() >= call.members.len().min(MIN_COMMON_MEMBERS),
         }
