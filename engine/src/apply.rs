@@ -68,7 +68,7 @@ impl<P, O> Default for Applied<P, O> {
     }
 }
 
-/// The state machine, and the clients that wait for its outputs. `P` identifies the client of a proposal.
+/// The state machine, and the clients that wait for its outputs. `P` is the type of a waiter.
 pub struct Applier<M, P> {
     machine: Arc<M>,
     apply_states: FxHashMap<GroupId, ApplyState<P>>,
@@ -211,7 +211,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     let task = self.take_snapshot_view(group, snapshot, &mut round)?;
                     round.snapshots.push(task);
                 }
-                // A state machine that stores its own state uses `Keep` instead of `Save`, and writes no snapshot file. A snapshot thread
+                // `Keep` replaces `Save` for a state machine that stores its own state, and so needs no snapshot file. A snapshot thread
                 // flushes that state up to `index`, and deletes the group's snapshots before `keep_snapshots_from`.
                 ApplyTask::Keep(group, index, keep_snapshots_from) => {
                     self.apply_entries(&mut entries, &mut round)?;
@@ -271,7 +271,7 @@ impl<M: StateMachine, P> Applier<M, P> {
             let entry_count_before = round.entries;
             let mut first_failure = None;
             for ((_, entry), output) in group_entries.iter().zip(outputs.by_ref()) {
-                // An earlier failure is in `first_failure`, or it was in an earlier chunk and has halted the group.
+                // A success must not follow a failure: neither one in this chunk (`first_failure`), nor one that has halted the group.
                 match output {
                     Ok(output) if first_failure.is_none() && !self.halted.contains(&group) => {
                         apply_state.complete(entry, output, &mut round.completions);

@@ -3,8 +3,18 @@
 //! The log, the state machine, and the writers of snapshots, imports and exports all ask one [`Account`] whether a write fits. Each
 //! write has a [`Priority`], and must leave that priority's *floor*: the free bytes that are kept for more important writes.
 //!
-//! The floor of ordinary log entries is the *reserve*, and all other floors are proportional to it. For example, with a reserve of
-//! 256 MiB, *puts* (clients' writes) are refused below 320 MiB of free space, and ordinary log entries below 256 MiB.
+//! The floor of ordinary log entries is the *reserve*, and all other floors are proportional to it. With a reserve of 256 MiB:
+//!
+//! | Priority | Writes | Refused below |
+//! |---|---|---|
+//! | `Spare` | Empty or unused files | 576 MiB |
+//! | `Optional` | Data that the node can do without, such as entries kept for a lagging peer | 352 MiB |
+//! | `Puts` | New data, such as clients' writes of keys (*puts*) | 320 MiB |
+//! | `SharedEntries` | The log entries of a group that can commit without this node | 288 MiB |
+//! | `Entries` | Ordinary log entries | 256 MiB |
+//! | `Freeing` | Entries that may free space, such as deletions, in a group that needs this node to commit | 32 MiB |
+//! | `Control` | The entries of the cluster's metadata group | 16 MiB |
+//! | `Accepted` | Writes for entries that the log has accepted already | 0 |
 //!
 //! The account has no clock, and does I/O only through the function that it is given for measuring the volume.
 //! `docs/operations/resources.md` explains the sizes of the floors.
@@ -56,14 +66,14 @@ impl From<NoRoom> for io::Error {
 ///
 /// The claim for a snapshot file is a *loan*: the account can demand the file's deletion when space is short (`loans.rs`).
 ///
-/// The account has four measures of free space. The priority of a write decides which one applies.
+/// The account has four measures of free space. The priority of a write decides which one applies (`free_bytes_for`).
 ///
 /// | Measure | Value |
 /// |---|---|
 /// | Measured | The free bytes that the file system last reported, less those that claims have written since |
 /// | Projected | Measured, less the applied entries that the state machine has yet to write to its files |
 /// | Unclaimed | Projected, less the bytes that are claimed but not written yet |
-/// | With loans | Projected, plus the written bytes of loans, so that a temporary file does not block puts and log entries |
+/// | With loans | Projected, plus the *lent* bytes, which loans have written. A temporary file thus blocks no puts or log entries. |
 pub struct Account {
     /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
@@ -178,15 +188,11 @@ impl Account {
     /// Returns the bytes that count as free for a write of this priority that has no claim.
     fn free_bytes_for(&self, priority: Priority) -> u64 {
         match priority {
-            // `Accepted`: writes for entries that are in the log already. `Control`: entries of the cluster's metadata group.
             Priority::Accepted | Priority::Control => self.volume().free_bytes,
-            // Entries that may free space, such as deletions.
             Priority::Freeing => self.ledger.lock().projected_free_bytes(),
-            // Ordinary log entries, and puts. `SharedEntries` are the entries of a group that can commit without this node.
             Priority::Entries | Priority::SharedEntries | Priority::Puts => {
                 self.free_bytes_with_loans.load(Ordering::Relaxed)
             }
-            // `Optional`: data that the node can do without, such as entries kept for a lagging peer. `Spare`: empty or unused files.
             Priority::Optional | Priority::Spare => self.ledger.lock().unclaimed_bytes(),
         }
     }
@@ -205,10 +211,10 @@ impl Account {
         Claim::new(self, id)
     }
 
-    /// Returns the size of the largest new claim of this priority. A claim is treated more strictly than a write without one
-    /// ([`Self::free_bytes_for`]) in two ways:
-    /// - The existing claims also count against log entries and puts.
-    /// - Loans do not count as free for puts.
+    /// Returns the size of the largest new claim of this priority. The free bytes are those of [`Self::free_bytes_for`], with two
+    /// stricter rules:
+    /// - For `Entries`, `SharedEntries` and `Puts`, the unwritten bytes of existing claims are subtracted.
+    /// - For `Puts`, lent bytes do not count as free.
     fn claimable_bytes(&self, ledger: &Ledger, priority: Priority) -> u64 {
         let free_bytes = match priority {
             Priority::Accepted | Priority::Control => ledger.volume.free_bytes,

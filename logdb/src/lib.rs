@@ -7,12 +7,13 @@
 //!           read ◀─── index: group ─▶ spans ─▶ memory or segment       │ 0…0a.seg │ prepared
 //!                                                                      └ spare-3  ┘
 //! ```
-//! A *shard* is an engine thread that runs some of the groups. A *segment* is a preallocated file that holds *batches*, each of
-//! which is one durable write. A batch holds *items*, each one change of one group, and *blocks* of encoded entries. The in-memory
-//! *index* maps a group's entries to *spans*, the parts of blocks that are neither truncated nor compacted.
-//!
-//! Batches go into the *active* segment. The *prepared* segment is the next one, and a *spare* is an unused file for a later one.
-//! A full segment is *sealed*, and gets an *index file*, which recovery reads instead of the segment.
+//! 1. A *shard* (an engine thread that runs some of the groups) appends to the pending *batch*. Each change of a group becomes an
+//!    *item* of that batch, and new entries are stored beside the items, in *blocks*.
+//! 2. The writer writes the batch to the *active segment*, the current one of the log's preallocated files, and notifies the shards.
+//! 3. A read finds its entries through the in-memory *index*. That index lists each group's *spans*: the parts of blocks that are
+//!    neither truncated nor compacted.
+//! 4. A full segment is *sealed*, and gets an *index file*, which recovery reads instead of the segment. The writer continues in the
+//!    *prepared* segment. A *spare* is an unused file for a later segment.
 //!
 //! Read the modules in this order:
 //!
@@ -292,8 +293,8 @@ impl LogDb {
         } = self.shared.options;
         let packed = pack::pack(writes, compression);
         let handoff = &self.shared.state;
-        // The closure adds the writes to the pending batch. `put_durable` then waits until that batch is durable, and `outcome`
-        // is the result of that wait.
+        // `put_durable` runs the closure, which adds the writes to the pending batch, and then waits until that batch is durable.
+        // The `?` returns the closure's error, and `outcome` is the result of the wait.
         let outcome = handoff.put_durable(self.writer.as_deref(), |state| {
             state.check_open()?;
             Ok::<_, LogError>(state.append_waiting(writes, packed, batch_bytes))
@@ -445,12 +446,13 @@ fn make_writable(
             .map_err(Error::io("syncing the log directory"))?;
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
-    // `indexed_segments` holds the contents of each segment's index file. Recovery has either loaded them from that file
-    // (`is_on_disk`), or built them by reading the segment. The last element is for the active segment. After a crash, its index file
-    // was on disk only in this case:
+    // `indexed_segments` has an element for each segment, and the active one comes last. `is_on_disk` is true if recovery has read the
+    // segment's index file instead of the segment, whose blocks are therefore unverified.
+    //
+    // After a crash, the active segment has an index file only in this case:
     // 1. The segment became full, and its index file was written.
     // 2. The node crashed before the next segment had a valid batch.
-    // 3. Recovery has read the index file instead of the full segment, and has made that segment active again.
+    // 3. Recovery has made the full segment active again.
     let active_indexed = scan.indexed_segments.pop();
     let is_active_unverified = active_indexed
         .as_ref()
@@ -465,8 +467,7 @@ fn make_writable(
         let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
         scan.table.push(segment);
     }
-    // A sealed segment whose index file is not on disk gets one. Recovery has not read the other sealed segments, so after a crash
-    // they are verified later, in the background.
+    // A sealed segment without an index file on disk gets one. After a crash, each other sealed segment is verified in the background.
     let mut unverified = Vec::new();
     for sealed in scan.indexed_segments {
         let file_bytes = scan.table.file_bytes(sealed.segment);
@@ -612,14 +613,14 @@ impl Log for LogDb {
 
     /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk.
     ///
-    /// "Reserve" has two meanings here. In the method's name, it is the disk space that ordinary entries must leave free.
-    /// `shared.reserve` is the pool of segment files, which also tracks the free space.
+    /// Such entries may use the disk space that ordinary entries must leave free, which is the "reserve" of the method's name.
+    /// The field `shared.reserve` is something else: the pool of segment files, which also tracks the free space.
     fn has_reserve(&self) -> bool {
         self.shared.reserve.has_space_for(Priority::Control)
     }
 
     /// Whether this group's entries still fit, even if `room` reports a full disk. That exception applies only to a group that cannot
-    /// commit without this node, because it could otherwise not commit the deletions that free space.
+    /// commit without this node. Such a group must still be able to commit the deletions that free space.
     fn has_reserve_for(&self, group: GroupId) -> bool {
         self.account().is_needed_by(group) && self.shared.reserve.has_space_for(Priority::Freeing)
     }

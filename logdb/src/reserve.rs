@@ -9,7 +9,7 @@
 //!
 //! Invariant: **new entries are accepted only while both files exist, or can be created while
 //! [`Options::min_free_bytes`](crate::Options::min_free_bytes) stay free**. If the disk fills up, the entries that were already
-//! accepted fit into one of the two files. The other file remains for hard states, truncations and compactions. Otherwise:
+//! accepted fit into one of the two files. The other file remains for hard states, truncations and compactions. Without that file:
 //!
 //! 1. Entries fill the last segment.
 //! 2. A compaction that would free ten segments is queued behind them.
@@ -89,7 +89,7 @@ pub(crate) enum Reuse {
     Forbidden,
 }
 
-/// The state of the prepared segment and the spares after a round of background work.
+/// The state of the prepared segment and the spares after a round of background work ([`Reserve::turn`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PoolStatus {
     /// The prepared segment and one spare exist, and no more spares are configured. No periodic check is needed.
@@ -456,7 +456,7 @@ impl Reserve {
             self.account.measure();
         }
         let is_space_needed = self.delete_extra_spares(pool)?;
-        // Each arm either returns, or goes on to create one spare. `preallocated` is at least 1.
+        // An arm with an empty body goes on to create one spare. `preallocated` is at least 1.
         match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => {
                 return Ok(PoolStatus::NoSpace);

@@ -3,18 +3,19 @@
 //! `Message` cannot gain variants: it was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Newer
 //! messages therefore reuse existing variants, in ways that an earlier release ignores or refuses.
 //!
-//! Two kinds of requests carry a nonce. It is a random number that the response repeats, so that the requester can recognise it:
+//! The table below lists the newer messages, and [`Rpc`] documents the purpose of each. It uses these terms:
 //!
-//! - A *history* request asks for a summary of the receiver's log, to check that two replicas' logs have the same origin.
-//! - A *barrier* request asks for a committed index, which a joining replica needs before it may vote.
-//!
-//! The table lists the newer messages. [`Rpc`] documents the purpose of each.
+//! - A *history* is a summary of a replica's log. Replicas compare their histories to check that their logs have the same origin.
+//! - A *barrier* is the group's commit index, which a joining replica needs before it may vote.
+//! - A *nonce* is a random number in a request. The response repeats it, so that the requester can recognise that response.
+//! - A *report* is the sender's membership, its applied index, and optionally its history. The history travels as an
+//!   [optional field](super::notes) of the membership, which an earlier release skips.
 //!
 //! | `Rpc` | Sent as this `Message` | What a node of an earlier release does with it |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
 //! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | Only such a node sends it, after a `HistoryRequest`. |
-//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed` | It ignores the message if it is listed as a member there. |
+//! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with a report | It ignores a report that lists it as a member. |
 //! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | A leader confirms the read with a quorum. |
 //! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It sends this in response to a `BarrierRequest`. |
 //! | `WakeUp`, `MembershipRequest` | `AmIMember` | It restarts the timers of an idle group, and responds only to a non-member. |
@@ -22,16 +23,13 @@
 //! | `Join` of a node that still waits for its `BarrierResponse` | `Join` in term 0 | It ignores the term. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
-//! `Removed` carries a *report*: the sender's membership, its applied index, and optionally the summary of its log (its `history`).
-//! The summary travels as an [optional field](super::notes) of the membership, which an earlier release skips.
-//!
-//! Some messages share a wire form, so `decode` cannot tell which of them was sent. It always returns the same one, and the
-//! core's handler for that message also covers the others:
+//! Some messages share a wire form, so `decode` cannot tell which of them was sent. The core's handler for the decoded message
+//! therefore covers all meanings of that form:
 //!
 //! - `WakeUp` arrives as `MembershipRequest`.
 //! - `LeadershipOffer` arrives as `LeadershipRequest`.
 //! - `StaleTerm` arrives as `AppendEntriesResponse`.
-//! - A report arrives as `HistoryResponse` if it has a log summary, and otherwise as `RemovalNotice`.
+//! - A report arrives as `HistoryResponse` if it has a history, and otherwise as `RemovalNotice`.
 
 use std::sync::Arc;
 
@@ -150,8 +148,8 @@ pub(crate) fn decode(envelope: Envelope, nonces: Nonces) -> Incoming {
 pub(crate) fn encode(rpc: Rpc, term: Term, queued: Option<&Effects>) -> (Message, Term) {
     let message = match rpc {
         Rpc::HistoryRequest { nonce } => return (history_request(nonce), Term::ZERO),
-        // A leader counts a `ReadIndex` in its own term as the sender's confirmation that it still leads. The sender of a barrier
-        // request must not count towards that quorum, so it uses term 0.
+        // A `ReadIndex` in the leader's term counts towards the quorum that confirms the leadership. A barrier request must not count,
+        // so it uses term 0.
         Rpc::BarrierRequest { nonce } => {
             return (Message::ReadIndex { request: nonce }, Term::ZERO);
         }
@@ -237,9 +235,9 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // `configuration` is normally the index of the candidate's last applied configuration change. An earlier release ignores a
-        // candidate whose incarnation differs from the recorded one, unless that candidate's configuration is newer than its own. The
-        // highest possible index therefore always gets a response.
+        // The highest possible index ensures a response. `configuration` is normally the index of the candidate's last applied
+        // configuration change. If that index is not above the receiver's own, an earlier release ignores a candidate whose incarnation
+        // differs from the recorded one.
         configuration: Index(u64::MAX),
     })
 }

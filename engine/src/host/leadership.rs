@@ -4,8 +4,12 @@
 //! A group may have a *preferred leader*. That node normally *requests* the leadership: it asks the current leader for a transfer.
 //! A node that hands over its leaderships must therefore also stop these requests.
 //!
-//! A hand-over starts the transfers, and then *polls* the groups' status until they are done. A leader aborts a transfer after an
-//! election timeout, so the hand-over starts the unfinished transfers again at regular intervals. Each interval is an *attempt*.
+//! `Host::hand_over_to` runs a hand-over:
+//!
+//! 1. It starts a transfer in each group that this node leads, and then *polls* the status of these groups.
+//! 2. A leader aborts a transfer after an election timeout. The hand-over therefore starts the unfinished transfers again about once
+//!    a second. Each such interval is an *attempt*.
+//! 3. The hand-over ends when each group has either moved or has no possible target, or when the caller's timeout expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -111,7 +115,7 @@ impl<M: StateMachine> Host<M> {
         // scanning ten thousand groups 50 times a second is too expensive. The other polls cover the groups that this node still leads.
         let mut groups_to_poll = Vec::new();
         let mut has_waited_for_heartbeats = false;
-        let unreachable = Transfer::Impossible(NO_REACHABLE_VOTER);
+        let no_reachable_voter = Transfer::Impossible(NO_REACHABLE_VOTER);
         let hand_over = async {
             loop {
                 let is_full_scan = groups_to_poll.is_empty();
@@ -127,22 +131,26 @@ impl<M: StateMachine> Host<M> {
                 let previous_poll = std::mem::take(&mut still_led);
                 for status in led_groups {
                     let target = transfer_target(status, &is_eligible, attempt);
-                    let was_unreachable = previous_poll.get(&status.group) == Some(&unreachable);
+                    let had_no_reachable_voter =
+                        previous_poll.get(&status.group) == Some(&no_reachable_voter);
                     // A transfer is started at the beginning of each attempt, and as soon as a voter becomes reachable.
                     if let Ok(target) = &target
-                        && (polls_in_attempt == 0 || was_unreachable)
+                        && (polls_in_attempt == 0 || had_no_reachable_voter)
                     {
                         self.transfer_leadership(status.group, *target);
                     }
-                    let transfer = target.err().map_or(Transfer::Pending, Transfer::Impossible);
+                    let transfer = match target {
+                        Ok(_) => Transfer::Pending,
+                        Err(reason) => Transfer::Impossible(reason),
+                    };
                     still_led.insert(status.group, transfer);
                 }
                 // The hand-over can end when no transfer is pending. Before it returns:
-                // 1. A full scan must confirm that, because this node may have begun to lead a group that is not polled.
-                // 2. If voters are unreachable, it waits once for their heartbeat responses, and scans again.
+                // 1. A full scan must find no pending transfer either, because this node may have begun to lead a group that is not polled.
+                // 2. If a group has no reachable voter, the hand-over waits once for heartbeat responses, and scans again.
                 if still_led.values().all(|state| *state != Transfer::Pending) {
                     let has_unreachable_voters =
-                        still_led.values().any(|state| *state == unreachable);
+                        still_led.values().any(|state| *state == no_reachable_voter);
                     if is_full_scan && (has_waited_for_heartbeats || !has_unreachable_voters) {
                         return;
                     }

@@ -54,7 +54,8 @@ impl SnapshotWork {
 struct ViewRequest {
     /// Whether the shard has reserved the thread (step 3), so that a view is already on its way.
     is_reserved: bool,
-    /// Delivers `SnapshotTask::Save` with the view, or `Skip` or `Postpone` if no view was taken.
+    /// Delivers `SnapshotTask::Save` with the view. `Skip` means that no view could be taken, and `Postpone` that the snapshot cannot
+    /// start at the moment or has become unnecessary.
     reply: mpsc::Sender<SnapshotTask>,
 }
 

@@ -55,7 +55,7 @@ impl<M: StateMachine> Host<M> {
                     .any(|stage| inner.is_apply_stalled(stage)))
     }
 
-    /// Whether the disk is slow: a recent log write took at least half the time at which [`Self::is_stuck`] reports a stall.
+    /// Whether the disk is slow: a recent log write took at least half as long as a write that [`Self::is_stuck`] reports.
     #[doc(hidden)]
     pub fn is_slow(&self) -> bool {
         let last_slow_write_at = *self.inner.last_slow_write_at.lock();

@@ -5,7 +5,7 @@
 //! the leader retries from an earlier index.
 //!
 //! The entries of an append come in *blocks*, which are runs of consecutive entries of one term. The replica's *state* is the data
-//! of its state machine.
+//! of its state machine. A *joining* replica is new to the group: it has no log yet, and must start from a snapshot.
 
 use super::message::AppendResponse;
 use super::read_index::ReadMode;
@@ -29,8 +29,8 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            // A joining replica is new to the group. It has no log yet, and must start from a snapshot. It only notes the leader's
-            // commit index. It later ignores a report of its own removal from a peer that has applied less than that index.
+            // The replica takes no entries. It notes the leader's commit index in order to recognise outdated reports of its own removal:
+            // those from peers that have applied less than that index.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
@@ -70,8 +70,8 @@ impl Group {
             // acknowledgement of that append was lost, the leader probes again.
             return;
         }
-        // A replica that lacks the state needs a snapshot from a voter that has it. The replica therefore does not acknowledge
-        // a configuration change that removes the last such voter.
+        // A replica that has lost its state needs a snapshot from a voter that still has the state. The replica therefore withholds its
+        // acknowledgement from a configuration change that removes the last such voter.
         if self.would_remove_last_voter_with_state(last, commit) {
             return; // the replica requests a snapshot at the next heartbeat
         }
@@ -140,12 +140,12 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        // A joining replica notes only that a leader has made contact. The index zero never replaces one that an append has reported.
+        // A joining replica notes that a leader has made contact. The call keeps the highest index so far, so zero changes no index.
         self.lifecycle.record_leader_index_if_joining(Index::ZERO);
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // If the limit has held the commit index back, only an append can raise the limit. The replica asks for one by acknowledging
-        // less than the leader's match index, to which the leader responds with an append.
+        // If the limit has held the commit index back, the replica needs an append to raise the limit. It therefore acknowledges only its
+        // own commit index. That is less than the leader's match index for it, so the leader responds with an append.
         if commit > commit_limit && !self.is_own_incarnation_recorded() {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last);
@@ -156,7 +156,7 @@ impl Group {
             self.request_history(from);
         }
         // The response need not wait for a write, because it only states that this replica knows no newer term. Reads stay safe:
-        // a commit in a newer term needs durable acknowledgements from a quorum, and that quorum overlaps the one of any read.
+        // a newer leader commits only after a quorum has stored its term, and that quorum overlaps the quorum that confirms a read.
         self.respond_to_heartbeat(from, read_round);
         // A replica that has lost its state requests a snapshot, unless its state machine has halted at an entry that it cannot apply.
         if self.log.needs_snapshot() && !self.log.is_halted() {
@@ -167,9 +167,12 @@ impl Group {
     /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
     /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
-    /// With read leases, the response is also a promise to grant no vote during the next election timeout. The promise is not stored.
-    /// Instead, a restarted replica assumes such a promise if its stored term is above zero. A term must therefore be durable before
-    /// the response is sent. A durable entry proves that one is. Without such an entry, the response waits for the pending writes.
+    /// With read leases, the response is also a promise to grant no vote during the next election timeout. That promise must survive
+    /// a restart, although it is not stored:
+    ///
+    /// 1. A restarted replica assumes that it has made a promise if its stored term is above zero.
+    /// 2. Some term must therefore be on disk before the response is sent.
+    /// 3. A log with a durable entry has a term on disk. With any other log, the response waits for the pending writes.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;
@@ -203,7 +206,7 @@ impl Group {
         self.election.elapsed = 0;
         self.election.leaderless_ticks = 0;
         self.quiescence.leader = None; // the leader has resumed its messages, if it had paused them for an idle group
-        // A *lineage* lists the leaders that have written a log. Replicas compare their lineages to detect diverged logs.
+        // The replica copies the leader's *lineage*: the list of leaders that have written its log, which serves to detect diverged logs.
         self.adopt_leader_lineage(from);
         true
     }

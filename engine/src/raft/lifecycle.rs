@@ -3,19 +3,8 @@
 //! The Raft paper assumes that a server keeps its disk and its state machine's data. A replica here can lose either, and can leave
 //! its group and return. Its [`Phase`] says what it may do meanwhile.
 //!
-//! A new replica of a running group first asks the group for its commit index, the **barrier**. The barrier covers every committed
-//! entry that an earlier replica on this node may have acknowledged. The new replica becomes a member when it receives a snapshot
-//! that covers the barrier.
-//!
-//! The group records each member's **incarnation**, the random id of its node's data directory. A wiped disk gets a new
-//! incarnation, so the replica on it must join again.
-//!
-//! After a loss of quorum, an operator may continue the group with only some of its members (a **quorum recovery**). An excluded
-//! replica can hold entries that the group now lacks. A replica with such entries **exports** its data to a file before the data is
-//! deleted or overwritten.
-//!
-//! The table shows the main paths through the phases, and `Phase::may_become` has all transitions. A replica's *state* is the data of
-//! its state machine.
+//! `Group::phase` computes the phase, `Phase::rights` says what each phase allows, and `Phase::may_become` lists all transitions.
+//! The table shows the main paths. The variants of [`Phase`] explain each name.
 //!
 //! | Event | Phases |
 //! |---|---|
@@ -25,11 +14,11 @@
 //! | The disk was wiped. | `Uncounted` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
 //! | The disk was rolled back to an older copy. | `Quarantined` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
 //! | The group continues without the replica, and may lack its data. | `Outcast` or `Exporting` → `Deleting` → `Left` |
-//! | The state is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
+//! | The state machine's data (the *state*) is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
 //! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
 //!
-//! The phase is computed from the replica's fields, and is not stored. The conditions of several phases can hold at once. The first
-//! matching variant of [`Phase`] is then the replica's phase, but the replica serves clients only if all matching phases allow it.
+//! The conditions of several phases can hold at once, for example those of `Halted` and `InConflict`. The replica's phase is then the
+//! variant that is declared first. The replica serves clients only if each of these phases allows it.
 
 mod state;
 #[cfg(test)]
@@ -49,19 +38,23 @@ pub(crate) enum Phase {
     Left,
     /// The node is deleting the entries, the state and the snapshots. The group cannot be created again on this node meanwhile.
     Deleting,
-    /// The group continues without the replica, and may lack some of its data. The replica is stopped, and is deleted after its
-    /// export.
+    /// The group continues without the replica, and may lack some of its entries. The replica is stopped. Its node *exports* the data
+    /// (saves it to a file), and then deletes the replica.
     Exporting,
-    /// A quorum recovery has excluded the replica. It is stopped like an `Exporting` one, but another recovery may include it again.
+    /// A *quorum recovery* has excluded the replica: after a loss of quorum, an operator has continued the group with other members
+    /// only. The replica is stopped like an `Exporting` one, but another recovery may include it again.
     Outcast,
     /// The replica's disk may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
     Quarantined,
-    /// Like `Joining`, but the node has created the replica automatically. It replaces one that was `Uncounted`, or whose disk was
-    /// rolled back to an older copy.
+    /// Like `Joining`, but the node has created the replica automatically, to replace one whose disk was wiped or rolled back to an
+    /// older copy.
     Rejoining,
-    /// The replica is new, and waits for its barrier and its first snapshot.
+    /// The replica is new to a running group. It first asks for the group's commit index, its *barrier*. That index covers every
+    /// committed entry that an earlier replica on this node may have acknowledged. The replica becomes a member when it receives a
+    /// snapshot that reaches the barrier.
     Joining,
-    /// The group has recorded another incarnation of this node as the member, so it does not count this replica.
+    /// The node's disk was wiped, so the replica counts for no quorum, and must join again. The group detects the wipe because it
+    /// records each member's *incarnation*: the random id of the node's data directory, which a wipe changes.
     Uncounted,
     /// The state machine cannot apply the next entry.
     Halted,
@@ -95,8 +88,8 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Some configuration lists another incarnation of this node as the member. Only a candidate that has applied a later
-    /// configuration can get the vote ([`Group::own_incarnation_may_vote`]).
+    /// Only a candidate that has applied a newer configuration than the one that lists another incarnation of this node as the
+    /// member ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
 }
@@ -115,7 +108,7 @@ pub(crate) enum Leads {
 pub(crate) enum Deletion {
     /// The deletion has begun or ended.
     Begun,
-    /// The replica has no entries. Its node may delete it without the group's consent, unless it may already count as a member.
+    /// The replica has no entries, so its node may delete it without the group's consent. `Group::may_count_as_member` has the exceptions.
     OnRequest,
     /// A quorum must confirm that the group continues without the replica ([`super::extensions::removal`]).
     AfterRemoval,
@@ -241,8 +234,10 @@ impl Group {
     /// That is possible in two cases:
     ///
     /// - A leader has sent a message to the replica.
-    /// - The replica is a witness (a voter without data) and has its barrier, because it then asks to join at once. A replacement for
-    ///   a deleted witness would need a new barrier. Only a quorum can confirm one, and that quorum might need the witness itself.
+    /// - The replica is a witness (a voter without data) and has its barrier. Such a replica asks to join at once.
+    ///
+    /// The deletion of such a witness could block the group. Its replacement needs a new barrier, which only a quorum can confirm, and
+    /// that quorum might need the witness itself.
     pub(crate) fn may_count_as_member(&self) -> bool {
         let has_heard_from_leader = self.lifecycle.leader_reported_index().is_some();
         let is_witness_with_barrier = self.barrier_to_store().is_some();
@@ -294,8 +289,9 @@ impl Group {
         self.become_follower(self.hard_state.term, None);
         self.log.commit_to(self.log.last());
         self.lifecycle.set_stop_reason(Some(reason));
-        // Two outcasts may have marked different entries at one index as committed. After a restart, they take that for diverged logs,
-        // and record a conflict (`Phase::InConflict`). Such a conflict is not real, so a stopped replica forgets it.
+        // A stopped replica forgets any conflict (`Phase::InConflict`), because `commit_to` above can cause a false one:
+        // 1. Two outcasts have different uncommitted entries at one index, and each marks its own entry as committed.
+        // 2. After a restart, they compare their logs, and conclude that the logs have diverged.
         self.history.conflict = None;
     }
 

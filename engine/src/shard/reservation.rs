@@ -130,7 +130,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the transfer is still stalled. The count of sweeps alone does not tell, because it stays when the transfer starts again.
+    /// Whether the transfer is still stalled. The count of sweeps is not reset when a transfer resumes, so the count alone does not tell.
     pub(super) fn has_stalled_transfer(&self) -> bool {
         self.reservation.has_reached_stall_limit() && !self.is_transfer_running()
     }

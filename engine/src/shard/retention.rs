@@ -18,12 +18,15 @@
 //! A replica keeps a snapshot file for one of two reasons:
 //!
 //! - A peer needs the file. It is deleted some time after its last use.
-//! - The file is the replica's **fallback**, from which it can rebuild its own state. No fallback is needed if the state survives
-//!   a restart, and another voter can replace it. Such a replica `saves_by_flush`: it flushes its state instead of writing a file.
+//! - The file is the replica's **fallback**, from which it can rebuild its own state.
 //!
-//! The disk space of a new file is a **loan** from the node's [account of free disk space](crate::space). The account **recalls** the
-//! loan when space runs short, and the file must then be deleted. To protect its fallback from that, a replica **ends** the loan,
-//! which turns the file into ordinary used space.
+//! A replica needs no fallback if its state survives a restart, and another voter can replace that state. Such a replica flushes its
+//! state to disk instead of writing a file (`saves_by_flush`).
+//!
+//! The disk space of a new file is a **loan** from the node's [account of free disk space](crate::space). A loan can end in two ways:
+//!
+//! - The account takes the space back when the disk runs low (`is_recalled`). The file must then be deleted.
+//! - The replica keeps the space for good (`end_loans`), which protects its fallback from such a recall.
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -64,15 +67,16 @@ struct Sweep {
 pub(super) struct Retention {
     /// The index up to which the log will be compacted once no peer needs the entries.
     deferred_compaction_end: Index,
-    /// The highest index of a local snapshot file, including received files that were not installed. Zero if there is no file.
+    /// The highest index of any snapshot file that this replica has written or received. Zero if there is no file.
     newest_file_index: Index,
     /// The index of the snapshot that the state machine has last restored.
     restored_index: Index,
     /// The number of sweeps since one of the replica's files was last used.
     sweeps_since_file_use: u32,
-    /// Whether a peer was sent a snapshot, and has not caught up yet. All peers may then be silent for longer before they count as dead.
+    /// Whether a peer was sent a snapshot, and has not caught up yet. [`TRANSFER_ELECTION_TIMEOUTS`] then applies to all peers.
     was_snapshot_sent: bool,
-    /// Whether the space of one of the replica's files may still be a loan. Each use of a file sets it, and ending the loans clears it.
+    /// Whether the space of one of the replica's files may still be a loan. Each use of a file sets the flag. A successful `end_loans`
+    /// or the deletion of all files clears it.
     may_have_loan: bool,
 }
 
@@ -134,7 +138,7 @@ impl<P, R> Replica<P, R> {
     ///
     /// - A peer that can catch up from the log resumes at its own position.
     /// - Any other peer needs a snapshot first, and resumes at the index of the newest snapshot.
-    /// - A peer is omitted if the log cannot continue from that snapshot either.
+    /// - Such a peer is omitted if there is no snapshot, or if the log lacks the entries that follow the snapshot.
     fn peer_resume_indexes(&self) -> impl Iterator<Item = Index> {
         let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
@@ -153,7 +157,7 @@ impl<P, R> Replica<P, R> {
             })
     }
 
-    /// Returns the backlog's last index: the log would be compacted up to there if no peer needed it.
+    /// Returns the backlog's last index: the end of the deferred compaction, but at most the index up to which the state is durable.
     fn backlog_end(&self) -> Index {
         self.retention
             .deferred_compaction_end
@@ -205,14 +209,14 @@ impl<P, R> Replica<P, R> {
             self.compact_backlog_up_to(turn, next_slowest.unwrap_or(Index(u64::MAX)));
         if has_compacted {
             tracing::info!(group = %self.group, "the entries for lagging peers exceed the node's budget: the slowest peer gets a snapshot");
-            // Without a backlog, the replica no longer keeps entries for the receiver of an earlier snapshot.
+            // The flag is cleared if the whole backlog is gone, because no entries remain to keep for the receiver of a snapshot.
             self.retention.was_snapshot_sent &= self.has_backlog();
         }
         has_compacted
     }
 
-    /// Whether the newest file came from a leader, and the state was not restored from it. Such a file is newer than the snapshot
-    /// that the replica uses (`self.snapshots`).
+    /// Whether the newest file was received from a leader, but not *installed*: the state was not restored from it. Such a file is newer
+    /// than the replica's current snapshot.
     fn has_uninstalled_file(&self) -> bool {
         self.retention.newest_file_index > self.snapshots.index()
     }
@@ -245,8 +249,8 @@ impl<P, R> Replica<P, R> {
         self.pass_skipped_ticks(turn.ticks);
         self.compact_backlog_up_to(turn, self.compaction_limit_for_peers());
         self.sweep_reservation(turn);
-        // A file is in use while a peer or this replica waits for it. A peer that keeps refusing the file (a stalled transfer) does not
-        // count while disk space is needed for another snapshot.
+        // A file is in use while a peer needs a snapshot, or while this replica waits for its own state to be restored. The exception is
+        // a peer that keeps refusing the file (a stalled transfer): the file is not kept for it if another snapshot needs disk space.
         let should_give_up_file = sweep.any_snapshot_lacks_space && self.has_stalled_transfer();
         let is_file_kept_for_peer =
             self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) && !should_give_up_file;
@@ -272,7 +276,7 @@ impl<P, R> Replica<P, R> {
         let (log, file_index) = (self.raft.log(), self.retention.newest_file_index);
         // Nothing is deleted in two cases:
         // - The file is ahead of the state, and may still be installed.
-        // - The replica's metadata (its description) is being written, so the file may hold the only durable copy of the membership.
+        // - A write of the replica's metadata (its description) is pending, so the file may hold the only durable copy of the membership.
         if file_index > log.applied()
             || self.has_transition(|transitions| transitions.pending_description_writes > 0)
         {
@@ -296,7 +300,7 @@ impl<P, R> Replica<P, R> {
             self.start_fallback_snapshot(turn);
             false
         } else if self.retention.may_have_loan && !is_in_use {
-            // The file is the fallback, so the replica tries to end the loan. If the disk has too little space for that, the file is
+            // The file is the fallback, so the replica tries to keep its space for good. If the disk is too full for that, the file is
             // deleted after the grace period.
             let has_ended_loans = account.end_loans(self.group);
             self.retention.may_have_loan = !has_ended_loans;
@@ -309,7 +313,8 @@ impl<P, R> Replica<P, R> {
         if !should_delete || !turn.is_state_persistent {
             return;
         }
-        // The state must be durable before the files are deleted. A restore from this file has made it durable already.
+        // The state must be durable before the files are deleted. It needs a flush, unless it was restored from this file and has not
+        // failed since.
         let is_restored_and_intact =
             file_index == self.retention.restored_index && self.failure().is_none();
         if is_restored_and_intact {

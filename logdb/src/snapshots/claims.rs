@@ -50,10 +50,8 @@ impl SpaceClaims {
 
     /// Claims space for a snapshot that this node writes.
     ///
-    /// A loan for such a snapshot is obtained in two steps, because the engine usually runs the first one in advance:
-    ///
-    /// 1. `grant_loan` creates the loan, and records it as the group's *pending* loan.
-    /// 2. `take_granted_loan` returns the pending loan, and clears that record.
+    /// The engine usually obtains the loan before it starts the snapshot (`grant_loan`). The account holds it as the group's *pending*
+    /// loan, which this method collects (`take_granted_loan`). Without a pending loan, this method requests a new one.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
             // The file's size is not known in advance, so no bytes are reserved and the claim cannot be refused.
@@ -62,12 +60,11 @@ impl SpaceClaims {
         if let Some(pending_loan) = self.account.take_granted_loan(group) {
             return Ok(pending_loan);
         }
-        // An operator's snapshot or an import has no pending loan, so both steps happen here.
+        // An operator's snapshot or an import has no pending loan.
         self.account.measure(); // `grant_loan` relies on the last measurement
         // `Transfer` is the purpose of any file that a peer or an operator needs temporarily.
         let loan = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
-        // The second step only has to clear the record, so that the group's next file cannot get the same loan. Its result is
-        // another reference to `loan`, and is not needed.
+        // `grant_loan` has also made `loan` the pending loan. That record is cleared, or the group's next file would get the same loan.
         self.account.take_granted_loan(group);
         Ok(loan)
     }
@@ -76,10 +73,11 @@ impl SpaceClaims {
     /// priority may use more of a nearly full disk.
     pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
-            // The file must leave the reserve free (see `without_store`), and `Entries` is the priority with exactly that limit.
+            // The file is no log entry, but must leave the same space free as `Entries`: exactly the reserve (see `without_store`).
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
-        // The store grows permanently by `growth_bytes` when it installs the file. The priority limits only that growth.
+        // The file is temporary, but the store grows permanently by `growth_bytes` when it installs the file. The priority applies only
+        // to that growth.
         let priority = if self.account.is_needed_by(group) {
             Priority::Freeing // the group cannot commit without this node, so the growth may use most of the reserve
         } else {

@@ -318,7 +318,7 @@ impl Files {
                 return Err(SnapshotError::NotFound { group, index });
             }
             if let Some(listed) = table.listed_files.get(&(group, index)) {
-                // Another thread has published and verified this snapshot meanwhile.
+                // Another thread has published and verified this snapshot meanwhile. Dropping `temporary` deletes this copy.
                 return check_same(&listed.snapshot, &header);
             }
         }
@@ -378,7 +378,7 @@ impl Files {
         }
     }
 
-    /// Makes the file at `index`, which was set aside, the one corrupt file that the group keeps. Deletes the previous one.
+    /// Records that the group's file at `index` was set aside. Deletes the group's previous corrupt file, because only one is kept.
     pub(super) fn replace_damaged(&self, group: GroupId, index: Index) {
         self.table.lock().groups_with_files.insert(group);
         let previous = self.table.lock().damaged.insert(group, index);

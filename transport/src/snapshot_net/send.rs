@@ -1,11 +1,11 @@
 //! Sends one snapshot file to a peer, and reconnects until that transfer has ended.
 //!
 //! Each connection begins with an *offer*, which describes the file. The peer responds with the offset at which to resume, and the
-//! file follows in chunks. [`SendingSnapshot`] implements this protocol, and this module does its network and disk I/O.
+//! file follows in chunks. `run` is the entry point. It does the network and disk I/O, and uses three types of other modules:
 //!
-//! The engine learns of the transfer's start and outcome through its callback, the *observer*. Each such event is a `SnapshotSending`,
-//! not to be confused with the state machine `SendingSnapshot`. A [`Travelling`] is the id of one transfer: its group, peer and snapshot
-//! index.
+//! - [`SendingSnapshot`] is the protocol's state machine, called the *sender* here.
+//! - `SnapshotSending` is an event of a transfer: its start or its outcome. The events go to the engine's callback, the *observer*.
+//! - [`Travelling`] is the id of a transfer: its group, its peer and the snapshot's index.
 
 use std::sync::Arc;
 
@@ -30,6 +30,7 @@ use crate::stream::{Reader, Stream, Writer};
 /// An active transfer. Its futures run concurrently in one task, and share the mutable fields through mutexes.
 struct Transfer {
     shared: Arc<Shared>,
+    /// Limits the rate at which chunks are sent.
     rate: Arc<Mutex<RateLimit>>,
     /// The link that carries Raft messages to the peer. It supplies the peer's addresses.
     link: Arc<Link>,
@@ -161,7 +162,7 @@ impl Transfer {
                     self.sender.lock().disconnected();
                     match result {
                         Ok(()) => return,
-                        Err(Error::Busy) => {} // retried, and not counted as a failure
+                        Err(Error::Busy) => {} // the peer receives too many snapshots: a retry, but no failure
                         Err(error) => self.on_failure(address, &error),
                     }
                 }
@@ -230,12 +231,12 @@ impl Transfer {
         let label = label(self.peer());
         loop {
             let next = self.sender.lock().next_chunk();
-            let Some(read) = next else {
+            let Some(chunk_read) = next else {
                 self.frame_received.notified().await;
                 continue;
             };
-            let read = tokio::task::spawn_blocking(move || read.run()).await;
-            let chunk = match read.map_err(std::io::Error::other).flatten() {
+            let read_result = tokio::task::spawn_blocking(move || chunk_read.run()).await;
+            let chunk = match read_result.map_err(std::io::Error::other).flatten() {
                 Ok(chunk) => chunk,
                 Err(error) => {
                     self.sender.lock().on_unreadable(&error);
@@ -245,7 +246,7 @@ impl Transfer {
             let bytes = chunk.bytes();
             let send_at = self.rate.lock().reserve(bytes, self.shared.now());
             tokio::time::sleep_until(self.shared.time_origin + send_at).await;
-            let (frame, resent) = {
+            let (frame, resent_chunks) = {
                 let mut sender = self.sender.lock();
                 // `leave` marks the chunk as sent. It returns no frame if the chunk's connection or the transfer has ended.
                 (sender.leave(chunk), sender.take_resent_chunks())
@@ -259,7 +260,10 @@ impl Transfer {
                 .bytes_sent
                 .get_or_create(&label)
                 .inc_by(bytes as u64);
-            metrics.chunks_resent.get_or_create(&label).inc_by(resent);
+            metrics
+                .chunks_resent
+                .get_or_create(&label)
+                .inc_by(resent_chunks);
         }
     }
 

@@ -18,6 +18,8 @@
 //!                  term 1: 55                                  a second founding
 //! ```
 //!
+//! `Evidence::relation_to` is the entry point of a comparison. The history of a peer is the same, diverged, or from another founding.
+//!
 //! A missing mark proves nothing, because earlier releases neither draw nor store marks. Replicas without a common mark compare
 //! **incarnations** instead: the random ids of the members' data directories, which each membership records
 //! ([`super::incarnation`]). Two foundings on different disks have no incarnation in common.
@@ -74,7 +76,7 @@ impl Lineage {
     /// A mark is kept in two cases:
     ///
     /// - The log has the mark's first entry.
-    /// - The mark is that of the last committed entry's term, or precedes that mark. Its first entry may have been compacted.
+    /// - The term of the last committed entry has a mark, and this mark is no newer. This case covers compacted entries.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
@@ -96,9 +98,9 @@ impl Lineage {
     ///
     /// Without the second rule:
     ///
-    /// 1. The group's replicas have two different histories. A replica of one history wins many elections, but commits nothing.
-    /// 2. The marks of these terms displace the older marks, which prove that the histories differ.
-    /// 3. A replica of the other history finds no conflict any more, and follows that leader.
+    /// 1. Replicas A and B have different histories, which their older marks prove.
+    /// 2. A wins many elections, but commits nothing. The marks of these terms displace A's older marks.
+    /// 3. B finds no conflict any more, and follows A.
     pub(in crate::raft) fn with_new_mark(&self, mark: Mark, commit: Index) -> Self {
         let mut marks = self.marks.to_vec();
         if marks.len() >= MAX_MARKS {
@@ -137,8 +139,8 @@ impl Lineage {
         })
     }
 
-    /// Returns the number of *pinned* marks, which are never dropped. If the founding is unknown, the oldest mark is pinned, because
-    /// it identifies the history instead. Without that mark:
+    /// Returns the number of *pinned* marks, which are never dropped: 0 or 1. If the founding is unknown, the oldest mark is pinned,
+    /// because that mark then identifies the history. Without it:
     ///
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.
@@ -179,9 +181,9 @@ pub(crate) struct HistorySummary {
     /// In a stored summary, this field has another use, and is usually zero. A joining witness (a voter without data) stores its
     /// [barrier](super::barrier) here: the commit index that a candidate must have reached to get the witness's vote.
     pub commit: (Index, Term),
-    /// Whether the sender leads in the term of the message.
+    /// Whether the sender leads in the term of the message. If so, a comparison also uses the marks of its uncommitted entries.
     pub leads: bool,
-    /// The nonce of the request that this summary responds to, or 0.
+    /// The nonce (random id) of the request that this summary responds to, or 0.
     pub nonce: u64,
     /// In a leader's response to a request, the last index that the requester has acknowledged to that leader. Otherwise zero.
     pub acknowledged: Index,
@@ -200,7 +202,7 @@ impl HistorySummary {
     pub(in crate::raft) fn covers(&self, other: &Self) -> bool {
         let (own_commit_index, _) = self.commit;
         let (other_commit_index, other_commit_term) = other.commit;
-        // An equal mark for the term of the last committed entry of `other` shows that both logs have that entry from the same leader.
+        // If both replicas have the same mark for `other_commit_term`, they have that term's entries from the same leader.
         let other_mark = other.lineage.mark_of(other_commit_term);
         own_commit_index >= other_commit_index
             && other_mark.is_some()
@@ -222,15 +224,15 @@ impl HistorySummary {
         let was_term_marked = other.lineage.mark_of(term).is_some();
         let may_have_dropped_marks = later_marks.len() >= RETAINED_MARKS / 2;
         let lacks_mark_of_term = self.lineage.mark_of(term).is_none();
-        // The first later mark is the next one only if it directly follows `term`. `may_have_dropped_marks` ensures that it exists.
+        // The next mark is the one whose `previous_term` is `term`. `later_marks[0]` exists if `may_have_dropped_marks` is true.
         let lacks_next_mark = || later_marks[0].previous_term != term;
         was_term_marked && may_have_dropped_marks && (lacks_mark_of_term || lacks_next_mark())
     }
 
     /// Returns a copy of this summary, and sets `leads` in it if this replica could become the leader of `other`.
     ///
-    /// A replica with a newer last term would get the vote of `other` (Raft §5.4.1). With `leads` set, [`Self::contradicts`] considers
-    /// the replica's uncommitted entries too.
+    /// A replica with a newer last term would get the vote of `other` (Raft §5.4.1). Its uncommitted entries would then become part
+    /// of a leader's log, so [`Self::contradicts`] must consider them too.
     pub(in crate::raft) fn as_leader_if_electable_by(&self, other: &Self) -> Self {
         Self {
             leads: self.leads || self.last_term() > other.last_term(),
@@ -296,13 +298,15 @@ impl Evidence<'_> {
             || (commit_index > Index::ZERO && self.summary.lineage != Lineage::default())
     }
 
-    /// Compares the two histories, in three steps:
+    /// Compares the two histories. The *marks differ* if one term has two different marks. The first matching row applies:
     ///
-    /// 1. A replica without an established history accepts any peer, unless one term has two different marks.
-    /// 2. With different foundings, the group was founded twice. The result is `UncommittedFounding` instead if the peer has no
-    ///    established history, and its marks do not conflict with this log.
-    /// 3. With the same founding, the histories have diverged if one term has two marks, or one log rules out an entry that the other
-    ///    has committed.
+    /// | Condition | Result |
+    /// |---|---|
+    /// | This replica has no established history, and the marks do not differ. | `Same` |
+    /// | The foundings differ, but the peer has no established history, and none of its marks conflicts. | `UncommittedFounding` |
+    /// | The foundings differ. | `FoundedTwice` |
+    /// | The marks differ, or one log rules out an entry that the other has committed. | `Diverged` |
+    /// | None of the above. | `Same` |
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
         let (own, other) = (self.summary, peer.summary);
         let marks_differ = own.lineage.has_different_mark_for_a_term(&other.lineage);
@@ -325,8 +329,8 @@ impl Evidence<'_> {
     /// Otherwise one of these suffices:
     ///
     /// - The replicas have a mark or an incarnation in common.
-    /// - The peer has sent only its membership, and no incarnation contradicts it.
-    /// - One replica may be an initial member of the other's group that is too far behind to have any evidence.
+    /// - The peer has sent an empty summary, and neither replica has recorded a different incarnation of the other's node.
+    /// - One replica has recorded no incarnation yet, and may be an initial member that lags behind the other.
     fn may_share_founding_with(&self, peer: &Self) -> bool {
         let (own, other) = (&self.summary.lineage, &peer.summary.lineage);
         own.has_same_founding(other).unwrap_or_else(|| {
@@ -359,10 +363,10 @@ impl Evidence<'_> {
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // At most one of the two replicas knows its founding, or this function would not be called. The following case is excluded:
-        // 1. The other's group was founded on an earlier release, so it has no founding number. It has recorded incarnations.
-        // 2. The group is founded a second time, on a newer release.
-        // 3. This replica belongs to the second founding, so it has a founding number.
+        // The caller has checked that at most one of the two replicas knows its founding. If this replica does, it may not be lagging,
+        // but stem from a second founding:
+        // 1. The other's group is founded on an earlier release, which leaves `founding` empty. That group records incarnations.
+        // 2. The group is founded a second time on a newer release, which sets `founding`. This replica is part of that founding.
         let may_be_second_founding =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

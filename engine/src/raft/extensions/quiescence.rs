@@ -5,11 +5,11 @@
 //! 1. A heartbeat is due, no work is pending, and all peers have the whole log. The leader sends `Quiesce` and stops its
 //!    heartbeats.
 //! 2. A follower with the same last entry suspends its election timer. Any other follower responds, which wakes the leader.
-//! 3. A replica wakes at a request, a message or a relevant connection loss. Without any of those, it wakes after some hours.
-//!    A `WakeUp` is a message whose purpose is to wake its receiver.
+//! 3. A replica wakes at a request or a message, or when it loses the connection to its leader or follower. One replica wakes
+//!    another with a `WakeUp` message. Without any such event, the quiescence times out after some hours.
 //!
-//! Two public names say "rest" for quiescence. `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. `Message::Rest`
-//! is the public form ([`Message`]) of the internal `Rpc::Quiesce` ([`Rpc`]).
+//! `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. The public API says "rest" for quiescence, so the `Quiesce`
+//! that this module sends as an [`Rpc`] arrives as the [`Message`] variant `Rest`.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. A leader that uses read leases never quiesces, because heartbeats renew its lease.
@@ -61,8 +61,8 @@ const NEXT_TICK: u32 = 1;
 pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
-    /// The leader that has quiesced this follower, and whose node `check_leader_silence` watches. Waking does not clear the field.
-    /// It is cleared when that leader sends another message, or when the election timer restarts.
+    /// The leader that has quiesced this follower. The field stays set after the follower wakes, so that `check_leader_silence` can
+    /// still watch that leader's node. It is cleared when that leader sends another message, or when the election timer restarts.
     pub leader: Option<NodeId>,
     /// On a leader, the ticks since the last input that wakes a replica, such as a client's request.
     pub idle_ticks: u32,
@@ -111,19 +111,19 @@ impl Group {
 
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn needs_ticks(&self) -> bool {
-        // For read leases, a follower promises not to vote for one election timeout. A restart counts as such a promise even without
-        // leases, so this timer also runs after each restart.
+        // With read leases, a follower promises its leader not to vote for one election timeout. The promise is not stored, so a
+        // restarted replica assumes that it has made one. The timer therefore runs after a restart even if leases are disabled.
         let is_promise_timer_running = self.election.promise_elapsed < self.limits.election_ticks;
         !self.writes.pending.is_empty()
             || is_promise_timer_running
             || self.lifecycle.membership_goal().is_some() // a request to join or leave is pending
             || self.must_announce_format() // the group has not recorded which version of commands this node supports
-            || self.report_of_other_incarnation().is_some() // a peer reports that the group knows this node with another disk
+            || self.report_of_other_incarnation().is_some() // a peer reports that this node's disk is not the recorded one
             || self.history.needs_ticks() // a comparison of this log with a peer's is in progress
             || self.log.applying() < self.log.commit() // committed entries are not queued for the state machine yet
     }
 
-    /// Wakes the replica if `input` requires it. Ticks, completions of earlier work, heartbeat responses and `Quiesce` do not.
+    /// Wakes the replica if `input` requires it. Ticks, completions of earlier work, heartbeat responses and `Quiesce` (`Rest`) do not.
     pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
         let stays_quiesced = match input {
             Input::Tick
@@ -248,7 +248,9 @@ impl Group {
         true
     }
 
-    /// Whether this leader may quiesce. It must have no pending work, a quorum must be up to date, and each peer must allow it:
+    /// Whether this leader may quiesce. It must have no pending work, a quorum must be up to date, and each peer must allow it.
+    ///
+    /// A peer is *up to date* if it is reachable, has the whole log, and has responded to a heartbeat sent after the group's last activity.
     ///
     /// | The peer's state | Meaning | The peer allows quiescence |
     /// |---|---|---|
@@ -278,15 +280,15 @@ impl Group {
         if !is_enabled_and_idle || !keeps_leadership {
             return false;
         }
-        // An up-to-date peer has the whole log, is reachable, and has responded to a heartbeat sent after the group's last activity.
         let is_up_to_date = |id: NodeId, peer: &Progress| {
             let is_reachable = !peer.is_cut_off();
             peer.is_active_with_whole_log(last)
                 && leader.reads.has_heartbeat_response_after_activity(id)
                 && is_reachable
         };
-        // A disconnected peer must wake the group when it returns, and only a voter that may lead does so, with its pre-vote.
-        // The peer may also be up, and only have missed a message. The leader therefore first sends heartbeats for an election timeout.
+        // The group may quiesce without a disconnected peer under two conditions:
+        // - The leader has first sent heartbeats for an election timeout, because the peer may be up and have missed only one message.
+        // - The peer may lead. Only such a peer sends a pre-vote when it returns, and that pre-vote is needed to wake the group.
         let has_waited_for_peers = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let may_stay_absent = |id, peer: &Progress| {
             has_waited_for_peers && peer.is_disconnected() && self.configuration.may_lead(id)
@@ -309,7 +311,7 @@ impl Group {
     ///
     /// A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
-        // The follower stays awake if it did not know the sender as its leader yet, or if the sender was reported down. Otherwise:
+        // The follower stays awake if the sender is a new leader to it, or was reported down. That prevents this sequence:
         // 1. The leader's node dies.
         // 2. `PeerDown` overtakes its last `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
@@ -382,14 +384,16 @@ impl Group {
         else {
             return;
         };
-        // A message from the leader disproves the silence. A message with a higher term is taken as another replica's campaign.
+        // A message from the leader disproves the silence. A message with a higher term suggests that another replica is campaigning.
         let is_peer_campaigning = match input {
             Input::Message(envelope) if envelope.from == leader => return,
             Input::Message(envelope) => envelope.term > self.term(),
             _ => false,
         };
         self.wake_for(input);
-        // An early campaign could depose a healthy leader without a pre-vote. A read lease relies on the full election timeout.
+        // The failover campaigns before the election timeout has passed, which needs two settings:
+        // - Pre-votes are enabled. Without them, the campaign could depose a healthy leader.
+        // - Read leases are disabled, because a lease relies on the full election timeout.
         let may_campaign_early = self.limits.pre_vote && self.limits.reads == ReadMode::Index;
         if self.is_quiesced() || !may_campaign_early {
             return;
@@ -399,8 +403,8 @@ impl Group {
         // since the replica woke.
         let still_follows_silent_leader = self.leader.is_some();
         self.election.is_leader_down = still_follows_silent_leader;
-        // The election timer restarts with this replica's delay in the failover order. A replica that has already sent a pre-vote takes
-        // its turn too, because the other voters ignored that pre-vote while they had a leader.
+        // The election timer restarts with this replica's delay in the failover order. This also applies if the replica has already sent
+        // a pre-vote: the other voters still had a leader then, so they ignored it.
         self.election.elapsed = 0;
         self.election.timeout = self.failover_delay_ticks(leader);
         if is_peer_campaigning {
