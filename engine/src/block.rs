@@ -33,7 +33,8 @@ const FIRST_INDEX_OFFSET: usize = 8;
 const TERM_OFFSET: usize = 16;
 const COUNT_OFFSET: usize = 24;
 const FLAGS_OFFSET: usize = 28;
-/// The maximum size of a block that `copy_small` stores in one allocation with its reference count, so that both share cache lines.
+/// The maximum size of a *small* block. `copy_small` stores such a block next to the reference count of its `Bytes`, in one allocation,
+/// so that both share cache lines.
 const SMALL_BYTES: usize = 112;
 /// Set if the payloads of commands are omitted, as on a witness.
 const FLAG_HEADERS_ONLY: u32 = 1;

@@ -30,7 +30,8 @@
 //!   the rest of its batch is corrupt.
 //! - Each header records the length of its segment file. The first header thus reveals a truncated file, even if the truncation
 //!   has removed all other evidence of the lost batches.
-//! - A block's item repeats the block's own checksum. The batch checksum thus protects the bodies without summing them a second time.
+//! - A block's item repeats the block's own checksum. The batch checksum covers that item, and so protects the body indirectly.
+//!   The body's bytes are thus checksummed only once.
 //! - The bodies precede the items, so a block's offset is known while the batch still grows.
 //! - Each batch starts on a page boundary. No write touches a page with acknowledged data, so a torn write cannot damage any.
 //!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#written-bytes`).
@@ -244,9 +245,9 @@ pub(crate) enum Item {
     Append(BlockItem),
     /// Sets the group's hard state.
     HardState(HardState),
-    /// Repeats all of the group's state except its entries, so that an old segment can be recycled.
+    /// Stores all of the group's state except its entries again, so that the old segment that held that state can be reused.
     Checkpoint(Checkpoint),
-    /// Repeats a block, so that an old segment can be recycled. Unlike `Append`, it keeps the later entries.
+    /// Stores a block again, so that the old segment that held it can be reused. Unlike `Append`, it keeps the later entries.
     Moved(BlockItem),
 }
 

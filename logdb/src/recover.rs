@@ -5,10 +5,10 @@
 //! with a sequence number, a header, and *items* that each change one group. The newest segment in use is the *active* one.
 //!
 //! ```text
-//! segments  … | 5 full ▏end | 6 batch batch ▏torn      | 7 preallocated, empty |
+//! | segment 5: batch … batch | segment 6: batch, batch, torn batch | segment 7: preallocated, empty |
 //! ```
-//! Here segment 6 continues with the next sequence number after segment 5, so nothing is missing. Its last batch is torn, and is
-//! discarded.
+//! Here the first batch of segment 6 has the next sequence number after the last batch of segment 5, so nothing is missing. The last
+//! batch of segment 6 is torn, and is discarded. Segment 6 is the active one.
 //!
 //! After corruption, an operator can run a *repair* ([`crate::repair_file`]). It records the corrupt regions as *holes*, which
 //! recovery skips. It also *quarantines* the affected groups, which discards their entries so that they get them from their peers.
@@ -30,8 +30,8 @@
 //! - An invalid batch without such a later header is a **torn tail**.
 //! - The last batch has no later header, so its corruption would look like a torn tail. The log therefore appends an empty batch
 //!   after one idle second, and at a clean shutdown. That batch's header proves that the previous batch was synced.
-//! - After a clean shutdown, the log ends where its last index file ends. Any bytes in later, preallocated segments were never part
-//!   of the log.
+//! - A clean shutdown is recorded in the active segment's index file. The log then ends with the last batch that this file lists. Any
+//!   bytes in later, preallocated segments were never part of the log.
 
 use std::sync::Arc;
 
@@ -86,7 +86,7 @@ pub(crate) struct IndexedSegment {
 const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
-    /// Adds the next segment to `indexed_segments`, and drops the contents of earlier index files to save memory.
+    /// Adds the next segment to `indexed_segments`. To save memory, it empties the index files that will not be written.
     fn begin_segment(&mut self, next: IndexedSegment) {
         let segments = &mut self.indexed_segments;
         // An index file that is already on disk need not be written again.
@@ -188,15 +188,16 @@ impl Scanner<'_> {
     /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
+        // Step 1.
         // `recorded_oldest` is the oldest needed segment, or `None` if the log has no batch and no repair. `last_reader` has the last
         // batch's segment open, so that the loop below need not open it again.
         let (mut recorded_oldest, mut last_reader) = self.oldest_from_last_batch(&ids, &repairs)?;
         if !ids.is_empty() && !ids.contains(&recorded_oldest.unwrap_or(SegmentId(1))) {
             // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it. All
             // headers are therefore searched. Otherwise:
-            // 1. A page of the active segment becomes corrupt.
-            // 2. The batches before that page require segment 3, which has been freed since.
-            // 3. The error asks the operator to restore that file, and does not mention the corruption.
+            // 1. A page of the active segment becomes corrupt, so the batch before that page seems to be the last one.
+            // 2. That batch names segment 3 as the oldest needed one, but the log has freed segment 3 since.
+            // 3. The error asks the operator to restore segment 3, and does not mention the corruption.
             recorded_oldest = recorded_oldest.max(self.oldest_from_all_headers(&ids)?);
             last_reader = None;
         }
@@ -215,6 +216,7 @@ impl Scanner<'_> {
             is_clean_shutdown: false,
             indexed_segments: Vec::new(),
         };
+        // Steps 2 and 3, for one segment after another.
         let mut end: Option<End> = None;
         let mut expected_id = scan.oldest;
         for id in ids {
@@ -257,14 +259,15 @@ impl Scanner<'_> {
             }
             end = Some(new_end);
         }
-        // The log has batches, but the loop has found none of the segments that it needs.
-        if recorded_oldest.is_some() && expected_id == scan.oldest {
+        let has_found_no_segment = expected_id == scan.oldest;
+        if recorded_oldest.is_some() && has_found_no_segment {
             return Err(Error::MissingSegment {
                 segment: expected_id,
             });
         }
-        // `through` returns the sequence number of the log's last batch at the time of the latest repair.
-        if scan.last_sequence < scan.repairs.through()
+        // Each repair records in `through` the sequence number of the batch with which the log ended at that time.
+        let last_sequence_at_last_repair = scan.repairs.through();
+        if scan.last_sequence < last_sequence_at_last_repair
             && let Some(end) = end
         {
             return Err(corrupt(end)); // the log was longer at its last repair
@@ -414,7 +417,8 @@ impl Scanner<'_> {
             apply_quarantines(scan);
         };
         // The next batch is missing or invalid. If a header in the rest of the segment proves that it was synced, the log is corrupt.
-        // An `offset` of 0 means that this segment has no valid batch. Any corruption is then reported at `before`, if that exists.
+        // An `offset` of 0 means that this segment has no valid batch. The missing batch may then belong to the end of an earlier
+        // segment, so the corruption is reported at `before`.
         let here = End {
             segment: id,
             offset,
@@ -459,7 +463,8 @@ fn new_segment(reader: &SegmentReader, first_sequence: u64) -> Segment {
     Segment::new(id, file, reader.len(), first_sequence)
 }
 
-/// Applies the batch or hole at `offset` to `scan`, and returns the offset of the next batch.
+/// Applies the batch or hole at `offset` to `scan`, and returns the offset of the next batch. A hole stands for the lost batches with
+/// the sequence numbers `first..next`, and ends at the offset `end`.
 fn apply_region(scan: &mut Scan, reader: &SegmentReader, found: &Region, offset: u64) -> u64 {
     if offset == 0 {
         let segment = new_segment(reader, found.first_sequence());
@@ -502,7 +507,8 @@ fn apply_batch(scan: &mut Scan, batch: &Batch) {
     scan.is_tail_unproven = header.item_count > 0;
 }
 
-/// Quarantines the groups of each repair that was made when the log ended at the current batch.
+/// Replays the quarantines of earlier repairs. A repair is due when the scan reaches the batch with which the log ended at the time
+/// of that repair. Later batches then apply on top of the quarantine.
 fn apply_quarantines(scan: &mut Scan) {
     while let Some(repair) = scan.repairs.list.get(scan.repairs_applied)
         && repair.through <= scan.last_sequence

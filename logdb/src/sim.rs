@@ -29,7 +29,7 @@ use crate::disk::{Disk, DiskFile, Writes};
 
 const SECTOR: usize = 512;
 
-// The outcomes that a crash draws for an unsynced sector. Outcome 2 has no constant: the sector keeps its old content.
+// A crash draws one of three outcomes for each unsynced sector: the write survives (0), becomes garbage (1), or is lost (2).
 const SURVIVES: i32 = 0;
 const BECOMES_GARBAGE: i32 = 1;
 const OUTCOME_COUNT: i32 = 3;
@@ -256,6 +256,7 @@ impl SimDisk {
         }
         disk.durable_names = disk.names.clone();
         let all_survive: bool = rng.random();
+        // The range `0..1` holds only `SURVIVES`.
         let outcomes = if all_survive { 0..1 } else { 0..OUTCOME_COUNT };
         for inode in disk.names.values() {
             let mut inode = inode.lock();
@@ -440,7 +441,7 @@ impl DiskFile for SimFile {
             disk.free_bytes -= (length - inode.cached.len()) as u64;
             set_length(&mut inode.cached, length);
         }
-        // A write that reaches the start of the allocated but unwritten space moves that start to the write's end.
+        // A write that begins at or before `unwritten_from` extends the written part of the file. A write after a gap does not.
         if let Some(from) = inode.unwritten_from.as_mut().filter(|from| start <= **from) {
             *from = (start + bytes.len()).max(*from);
         }

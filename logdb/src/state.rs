@@ -61,10 +61,10 @@ pub(crate) struct State {
     pub(crate) next_sequence: u64,
     /// The sequence number up to which all batches are on stable storage.
     pub(crate) durable: u64,
-    /// The oldest segment that the log still needs, according to the newest durable batch header.
+    /// The oldest segment that the log still needs, as the header of the newest durable batch names it.
     pub(crate) oldest_published: SegmentId,
-    /// The previous value of `oldest_published`, from the second newest durable header. Only segments older than this one may be
-    /// freed: recovery may discard the newest batch, and then needs the segments that its predecessor requires.
+    /// The same value from the header of the batch before that. Only segments older than this one may be freed, because recovery may
+    /// discard the newest batch. If the last two headers name segments 3 and 5, for example, segments 3 and 4 must stay.
     pub(crate) oldest_confirmed: SegmentId,
     /// Whether the last batch on disk still needs a later header as proof of its durability. A batch without items needs none.
     pub(crate) is_tail_unproven: bool,
@@ -125,6 +125,9 @@ impl State {
 
     /// Adds the writes of a shard (an engine thread) to the pending batches and the index. When the writes are durable, the engine
     /// is notified with `request.ticket`, the shard's number for them.
+    ///
+    /// `packed` holds the stored form of all blocks of the writes if compression is on, and is empty otherwise. `batch_bytes` is the
+    /// size limit of a batch.
     pub(crate) fn append(&mut self, request: &WriteBatch, packed: Vec<Packed>, batch_bytes: u64) {
         self.append_writes(&request.writes, packed, batch_bytes);
         self.open_batch().queue_ack(request.shard, request.ticket);
@@ -143,31 +146,30 @@ impl State {
         pending.sequence
     }
 
-    /// Adds writes to the pending batches and the index. `packed` holds the stored form of all their blocks if compression is on,
-    /// and is empty otherwise. `batch_bytes` is the size limit of a batch.
+    /// Adds writes to the pending batches and the index. The parameters are those of `append`.
     fn append_writes(&mut self, writes: &[GroupWrite], packed: Vec<Packed>, batch_bytes: u64) {
         let mut packed = packed.into_iter();
         for (nth, write) in writes.iter().enumerate() {
-            self.index.prefetch(writes, nth);
-            // The write's stored size, which is that of its compressed blocks if compression is on.
-            let bytes = match packed.as_slice().get(..write.blocks.len()) {
+            self.index.prefetch(writes, nth); // loads the CPU cache for the following writes
+            // With compression, this write's blocks are the next ones in `packed`.
+            let stored_bytes = match packed.as_slice().get(..write.blocks.len()) {
                 Some(packed) => packed.iter().map(|p| p.bytes.len()).sum::<usize>(),
                 None => write.blocks.iter().map(|b| b.bytes().len()).sum(),
             };
-            self.make_pending(bytes as u64, batch_bytes);
+            self.make_pending(stored_bytes as u64, batch_bytes);
             self.push_write(write, &mut packed);
         }
     }
 
     /// Returns the last pending batch, whatever its size. Starts a new batch if there is none, or if the writer has closed the last one.
     pub(crate) fn open_batch(&mut self) -> &mut PendingBatch {
-        self.make_pending(/* more */ 0, /* batch_bytes */ u64::MAX)
+        self.make_pending(/* added_bytes */ 0, /* batch_bytes */ u64::MAX)
     }
 
-    /// Returns the pending batch that takes the next `more` bytes. Starts a new batch if the last one is closed, or has items and
-    /// would grow beyond `batch_bytes`. `more` must cover a group's whole write, which is atomic only within one batch.
-    pub(crate) fn make_pending(&mut self, more: u64, batch_bytes: u64) -> &mut PendingBatch {
-        let has_room = |p: &PendingBatch| !p.has_items() || p.bytes() + more <= batch_bytes;
+    /// Returns the pending batch that takes the next `added_bytes`. Starts a new batch if the last one is closed, or has items and
+    /// would grow beyond `batch_bytes`. `added_bytes` must cover a group's whole write, which is atomic only within one batch.
+    pub(crate) fn make_pending(&mut self, added_bytes: u64, batch_bytes: u64) -> &mut PendingBatch {
+        let has_room = |p: &PendingBatch| !p.has_items() || p.bytes() + added_bytes <= batch_bytes;
         let fits = |p: &PendingBatch| !p.is_closed && has_room(p);
         if !self.pending.back().is_some_and(fits) {
             let buffer = self.cache.take_buffer();
@@ -237,7 +239,8 @@ impl State {
         self.push(group, &Item::Append(item), Some(bytes));
     }
 
-    /// Adds one item to the last pending batch and the index. The copying of items out of an old segment also uses this method.
+    /// Adds one item to the last pending batch and the index. The background work that frees an old segment also calls this method,
+    /// to store that segment's remaining items again.
     pub(crate) fn push(&mut self, group: GroupId, item: &Item, block: Option<&Bytes>) {
         let pending = self.pending.back_mut().expect("make_pending was called");
         let sequence = pending.sequence;

@@ -6,6 +6,8 @@
 //! An endpoint has up to four files: its certificate, its key, the certificate authorities (CAs) that it trusts, and their certificate
 //! revocation lists (CRLs). The code calls a CA an *authority*, and a CRL a *list*.
 //!
+//! [`Renewed`] is the entry point, and its method `renew` runs one reload.
+//!
 //! A reload first tries all files together. If that fails, it reloads three parts separately, so that an invalid key file, for example,
 //! does not block a new CRL:
 //!
@@ -168,10 +170,10 @@ impl PemFile {
 
 /// Whether the revocation list `new` is older than `in_use`. That holds in two cases:
 ///
-/// - Its CRL number or its date is lower, and neither is higher. A lower value beside a higher one proves nothing, because a CA may
-///   restart its numbering, and a clock may be wrong.
-/// - It omits a revoked certificate, and its CRL number is not higher. Without this rule, a list that a CA has generated from
-///   outdated records would be accepted because of its recent date.
+/// - `new` has a lower CRL number or an earlier date, and the other of the two values is not higher. If the number and the date
+///   disagree, they prove nothing: a CA may restart its numbering, and a clock may be wrong.
+/// - `new` omits a certificate that `in_use` revokes, and has no higher CRL number. Without this rule, a list that a CA has generated
+///   from outdated records would be accepted because of its recent date.
 fn is_older<'a>(new: &RevocationList<'a>, in_use: &RevocationList<'a>) -> bool {
     let number_order = new.crl_number().cmp(&in_use.crl_number());
     let date_order = new.last_update().cmp(&in_use.last_update());
@@ -470,7 +472,7 @@ impl<T: Clone> Renewed<T> {
     /// Reloads only the certificate and its key.
     fn renew_certificate_and_key(&self) -> Result<(), CertificateError> {
         let Contents { authority, crl, .. } = self.contents_in_use();
-        // The CA file is read too, but `authority` puts the CAs that are in use in its place.
+        // `read_with_crl` also reads the CA file. Those CAs are discarded below, in favour of the ones in use.
         let read = self.files.read_with_crl(crl)?;
         self.adopt(Contents { authority, ..read }, CrlSource::InUse)
     }
@@ -485,7 +487,7 @@ impl<T: Clone> Renewed<T> {
         let adds_no_ca = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.in_use);
         parsed.only_restricts = contents.certificate == state.in_use.certificate
             && contents.authority.iter().all(adds_no_ca);
-        // An endpoint with a CRL file has all four of these values. Its new lists must not undo a revocation.
+        // New lists must not undo a revocation. The pattern matches whenever the endpoint has a CRL file.
         if let (Some(crl_file), Some(new_crl), Some(used_crl), Some(authorities)) = (
             &self.files.crl,
             &contents.crl,

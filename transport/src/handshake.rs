@@ -15,8 +15,8 @@
 //! |---|---|---|
 //! | Messages | The lower node id of each pair | Raft messages in both directions |
 //! | Snapshots | The sender, which may open several | A snapshot file |
-//! | Introduction | The higher node id, if its peer does not connect | The dialler's address ([`crate::introduce`]) |
-//! | Inquiry | Either node | One request and its response ([`crate::inquiry`]) |
+//! | Introduction | The higher node id, if its peer does not connect | The address that the peer should dial ([`crate::introduce`]) |
+//! | Inquiry | Either node | One request and its response, outside Raft ([`crate::inquiry`]) |
 //!
 //! With TLS, each end's certificate must name the node in its hello ([`crate::credentials`]). A node that has a cluster secret
 //! sets the highest bit of the kind. Both ends then prove that they know the secret, directly after the hellos
@@ -27,7 +27,7 @@
 //!
 //! 1. The hellos.
 //! 2. The proofs of the cluster secret, if there is one.
-//! 3. Each end's process id and directory id, which the next section explains.
+//! 3. Each end's process id and directory id, each a u64. The dialler sends first. The next section explains both ids.
 //! 4. The dialler's own address, if the kind is Messages or Introduction.
 //! 5. The address at which each end serves clients, if the kind is Messages.
 //!
@@ -35,28 +35,27 @@
 //!
 //! The module `admission` decides which peers may connect. The handshake exchanges the data for two of its rules:
 //!
-//! - Two processes must not run under one node id, for example on copies of one disk, because both would vote as that node. The
-//!   other process with this node's id is called its *twin*. The ends exchange random process ids to detect one.
+//! - Two processes must not run under one node id, for example on copies of one disk, because both would vote as that node. Such
+//!   processes are *twins*. Each process has a random *process id*, which distinguishes it from a twin. If a twin of the dialler is
+//!   already connected, the acceptor sends 0 as its process id, and closes the connection.
 //! - A cluster may register its nodes in a Raft group for metadata. That group is the *directory* (as in "phone directory"), and a node
-//!   that is registered there is *enrolled*. An enrolled node has a [`Roster`](multiraft_engine::enrolment::Roster), which lists the
-//!   enrolled nodes and their incarnations. It accepts only the peers that its roster admits, except for inquiries.
+//!   that is registered there is *enrolled*. A node that is not enrolled sends 0 as its *directory id*. An enrolled node has a
+//!   [`Roster`](multiraft_engine::enrolment::Roster), which lists the enrolled nodes and their incarnations. It accepts only the
+//!   peers that its roster admits, except for inquiries.
 //!
 //! # Minor versions
 //!
 //! Each minor version adds a feature, which is used only if both ends have that version:
 //!
 //! 1. Introductions.
-//! 2. The dialler of a connection for messages sends its own address after the hellos, encoded as in an introduction. The
-//!    acceptor might otherwise know only the connection's ephemeral source port.
-//! 3. Both ends of a connection for messages then send the address at which they serve clients, in the same encoding, with port 0 for
-//!    none. The transport only stores it, for callers that list the members of a group.
+//! 2. The dialler's own address on a connection for messages, encoded as in an introduction. The acceptor might otherwise know only
+//!    the connection's ephemeral source port.
+//! 3. The addresses for clients, in the same encoding, with port 0 for none. The transport only stores them, for callers that list
+//!    the members of a group.
 //! 4. An idle group may pause its heartbeats (`codec.rs`).
 //! 5. A group's preferred leader requests a leadership transfer (`codec.rs`).
-//! 6. Inquiries, and process ids. Each end sends a random u64 that identifies its process, the dialler first. The id follows the
-//!    hellos and any proofs of the cluster secret, and precedes any address. The acceptor responds with 0 and closes if another
-//!    process is connected under the dialler's node id.
-//! 7. Each process id is followed by the u64 id of the directory in which the node is enrolled, or by 0 for none. The hello of an
-//!    inquiry may have 0 in `to`, which matches any node.
+//! 6. Inquiries, and process ids.
+//! 7. A directory id after each process id. The hello of an inquiry may also have 0 in `to`, which matches any node.
 //! 8. Each end of a connection for messages sends a frame at least every 200 ms.
 #![cfg_attr(
     not(test),
@@ -180,7 +179,8 @@ pub fn version() -> String {
     format!("{MAJOR}.{MINOR}")
 }
 
-/// Opens a connection for messages, and returns when the handshake is complete.
+/// Opens a connection for messages, and returns when the handshake is complete. `common` holds this node's settings, credentials and
+/// admission rules, which all its connections share.
 pub async fn connect_for_messages(
     common: &Common,
     peer: NodeId,
@@ -268,8 +268,8 @@ pub(crate) async fn connect_to_offer(
 
 /// Connects to a peer by any available route, and runs the dialler's side of the handshake.
 ///
-/// For an enrolled peer, the addresses in the [address book](crate::address_book) are tried before `address`. If the dial fails
-/// or is slow, the handshake runs on a standby connection instead, provided that the peer has offered one.
+/// The [address book](crate::address_book) has the last known addresses of enrolled peers, which are tried before `address`. If the
+/// dial fails or is slow, the handshake runs on a standby connection instead, provided that the peer has offered one.
 async fn dial(
     common: &Common,
     peer: NodeId,
@@ -343,6 +343,7 @@ async fn run_as_dialler(
     stream.writer.send(&encode(ours)).await?;
     let theirs = read(&mut stream).await?;
     check_hello(config, theirs)?;
+    // The arms with `None` handle a dial to any node, in which only the acceptor's hello shows who has responded.
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
         // The acceptor has this node's id. It is this node itself if the incarnation is also the same, and a twin otherwise.
@@ -352,7 +353,7 @@ async fn run_as_dialler(
             }
             return Err(Error::Duplicate(peer));
         }
-        // An acceptor before minor version 7 does not know `ANY_NODE`, so it refuses this node's hello.
+        // `ANY_NODE` came with the same minor version as the directory. An older acceptor refuses this node's hello.
         (None, Some(_)) if theirs.minor < DIRECTORY_SINCE_MINOR => {
             return Err(Error::Refused("its version knows no directory"));
         }

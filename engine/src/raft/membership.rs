@@ -75,8 +75,8 @@ pub struct Membership {
     /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
     /// commands. It is unrelated to the version of the membership's own encoding.
     ///
-    /// A new field in `Membership` would break its released API. `Formats` therefore also holds two private fields that are unrelated
-    /// to formats. Replicas compare them to detect a group that was created twice:
+    /// `Formats` also holds two private fields that are unrelated to formats. They are placed there because a new field in `Membership`
+    /// would break its released API. Replicas compare them to detect that two separate groups were created under one group id:
     ///
     /// - `founders` has digests (hashes) of the group's initial members.
     /// - `history_summary` describes a replica's log.
@@ -141,8 +141,8 @@ impl Membership {
 
     /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
     ///
-    /// The two private fields of `formats`, `founders` and `history_summary`, cannot be appended, because earlier releases reject trailing
-    /// bytes. Each is instead stored as a *note* (`compat/notes.rs`), which those releases skip:
+    /// The fields `formats.founders` and `formats.history_summary` must be stored too. They cannot be appended, because earlier releases
+    /// reject trailing bytes. Each is instead hidden among the members as a *note* (`compat/notes.rs`), which those releases skip:
     ///
     /// 1. A note is a dummy member record, whose host name holds the data.
     /// 2. The note has the first member's id, and precedes that member's real record.
@@ -178,7 +178,7 @@ impl Membership {
     /// Reads what [`Membership::encode`] wrote.
     pub fn decode(mut bytes: &[u8]) -> Result<Self, MembershipError> {
         let malformed = |_| MembershipError::Malformed;
-        // Each `read` looks for its note (see `encode`), and does not advance `bytes`.
+        // Each `read` extracts its note (see `encode`) without advancing `bytes`. The rest of this function skips the notes.
         let mut formats = Formats {
             founders: Founders::read(bytes),
             history_summary: AttachedSummary::read(bytes),
@@ -405,7 +405,8 @@ pub(crate) fn put_member(out: &mut BytesMut, id: NodeId, member: &Member) {
     put_address(out, &member.address);
 }
 
-/// Reads what [`put_members`] wrote. A record must overwrite an earlier one with the same id: see `Membership::encode`.
+/// Reads what [`put_members`] wrote. A record must overwrite an earlier one with the same id, which discards the notes of
+/// `Membership::encode`.
 fn take_members(bytes: &mut &[u8]) -> Result<BTreeMap<NodeId, Member>, MembershipError> {
     let malformed = |_| MembershipError::Malformed;
     let mut members = BTreeMap::new();

@@ -6,11 +6,12 @@
 //! Three rules go beyond the paper:
 //! - A pending configuration change, which is appended but not applied yet, limits the commit index.
 //! - A *witness* is a voter that stores only entry headers and cannot lead. It receives an entry after the voters with data.
-//! - After a loss of quorum, an operator can force a *quorum recovery*, and names the remaining members (the *survivors*). Until
-//!   they form a quorum, an entry commits when all of them have it.
+//! - After a loss of quorum, an operator can force a *quorum recovery*, and names the remaining members (the *survivors*). The leader
+//!   then removes the lost members. Until the survivors are a quorum of the configuration, an entry commits when all of them have it.
 //!
-//! `Configuration::may_lead` tests for a voter with data. `Configuration::halves` returns the incoming and the outgoing voters of
-//! joint consensus (Raft §6). The outgoing half is empty at other times. A peer's *window* limits its unacknowledged appends.
+//! A *voter with data* is a voter that is not a witness (`Configuration::may_lead`). The *halves* of a configuration are the incoming
+//! and the outgoing voters of joint consensus (Raft §6). The outgoing half is empty at other times. A peer's *window* limits its
+//! unacknowledged appends.
 
 use super::effects::Source;
 use super::membership::Configuration;
@@ -42,8 +43,8 @@ impl Group {
                     // The peer acknowledges less than it did before. An append makes it verify its log up to the match index.
                     peer.schedule(Wanted::Append);
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // A peer declines a snapshot by acknowledging index 0. The leader keeps the peer's next index. A restart from index
-                    // 0 would need another snapshot, and the leader cannot send one if it has lost its own state machine data.
+                    // A peer declines a snapshot by acknowledging index 0. The leader keeps the peer's next index. A reset to the start
+                    // of the log would require another snapshot, which a leader without its state machine data cannot send.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, own_first) {
                     self.on_match_advanced(from);
@@ -92,7 +93,7 @@ impl Group {
             return;
         };
         // If the commit index has advanced, `maybe_commit` has scheduled the appends that announce it. Otherwise the current commit
-        // index may still be news to this peer, for example if the other voters have committed the entries without it.
+        // index may still be news to this peer (`can_bump_commit`), for example if the other voters have committed without it.
         let awaits_commit = peer.can_bump_commit(commit) && peer.needs_commit_at_once(urgent);
         if !has_commit_advanced && awaits_commit {
             peer.schedule(Wanted::Append);
@@ -103,7 +104,7 @@ impl Group {
         let Some(peer) = leader.peers.get(&from) else {
             return;
         };
-        // The leader remembers which voter is ahead of all others. Messages to a slower one may be delayed and batched.
+        // The leader remembers which voter is ahead of all others, because messages to a slower one may be delayed and batched.
         let is_other_voter_as_far = |(&id, other): (&NodeId, &Progress)| {
             id != from && other.matched >= peer.matched && self.configuration.votes(id)
         };
@@ -197,14 +198,14 @@ impl Group {
     /// A voter that the change does not remove is a *remaining* voter. An entry after the change commits only when every majority
     /// includes a remaining voter that holds the entry.
     ///
-    /// The rule exists for peers of release 0.4.0 or earlier. If the change removes such a peer, the peer compares a candidate's log
-    /// with its own only up to that change. Without the rule, a committed entry could be lost:
+    /// The rule exists for peers that run release 0.4.0 or earlier. If the change removes such a peer, the peer ignores its own later
+    /// entries when it decides on a vote. Without the rule, a committed entry could be lost:
     ///
     /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
     /// 2. L and X have both entries, so they are committed.
     /// 3. L fails, and X elects Y, which lacks the second entry.
     ///
-    /// A new member need not hold anything, because it is sent nothing before the change is applied.
+    /// The rule does not wait for a member that the change adds, because that member is sent nothing before the change is applied.
     ///
     /// After a restart, any unapplied entry may be such a change. Nothing commits until those entries have been scanned for changes.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
@@ -223,8 +224,8 @@ impl Group {
         if voters.all(|&id| next.votes(id)) {
             return end; // the change removes no voter
         }
-        // `blocking_index` is the highest index that satisfies the rule above within one half. One half is enough, because a
-        // candidate needs a majority of both.
+        // `blocking_index` returns the highest index that some remaining voter holds in every majority of one half. The better half
+        // counts, because a candidate needs a majority of both.
         let on_remaining_voters = halves
             .iter()
             .map(|half| blocking_index(half, |id| next.votes(id), matched))
@@ -265,7 +266,7 @@ impl Group {
     }
 
     /// Composes the scheduled appends, as far as each peer's window allows. Also chooses the *spare*: a follower that the quorum
-    /// does not need, and whose messages may therefore be delayed.
+    /// does not need, and whose messages may therefore be delayed. `source` reads the entries that are not in memory.
     ///
     /// [`Group::take_effects`] calls this. Call it directly only to get separate messages for each input.
     pub fn send_appends(&mut self, source: &mut dyn Source) {
@@ -307,13 +308,12 @@ impl Group {
     /// 2. Only the witness has received the entry.
     /// 3. The witness cannot lead, and refuses to vote for the shorter log. The group must wait for the failed leader.
     ///
-    /// Witnesses therefore get an entry when it is durable on the leader, and on all *timely* voters with data. A voter is timely if
-    /// it is reachable, and has the log as it was a few ticks ago. Witnesses wait for no other voter, because the failure of one
-    /// voter would then stop the group.
+    /// Witnesses therefore get an entry only when it is durable on the leader, and has reached certain other voters:
     ///
-    /// Another rule applies if the leader is not a voter of the current configuration, or of the pending one. It could not be elected
-    /// again, so its own copy does not count. Witnesses then wait until a possible successor has the entry, however long that takes.
-    /// A possible successor is a voter with data in the configuration that lacks the leader.
+    /// - Usually, these are all *timely* voters with data. A voter is timely if it is reachable, and has the log as it was a few ticks
+    ///   ago. Witnesses do not wait for a voter that is not timely, because its failure would then stop the group.
+    /// - A leader that is being removed or demoted has no vote in the pending or the current configuration, and cannot be elected again.
+    ///   Witnesses then wait for one possible *successor*, however long that takes: a voter with data in that configuration.
     fn last_index_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;
@@ -334,9 +334,9 @@ impl Group {
             best.unwrap_or_default()
         };
         let next = self.pending_configuration();
-        let configurations = next.iter().map(|(_, next)| next);
-        let configurations = configurations.chain([&*self.configuration]);
-        let without_own_vote = configurations.filter(|voters| !voters.votes(self.node));
+        let pending = next.iter().map(|(_, next)| next);
+        let pending_and_current = pending.chain([&*self.configuration]);
+        let without_own_vote = pending_and_current.filter(|voters| !voters.votes(self.node));
         // The highest index that a possible successor holds. If both configurations lack the leader, the lower of their results counts.
         // The value is `None` in the usual case, in which the leader is a voter in both.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
@@ -425,8 +425,8 @@ impl Group {
         self.log.release(acknowledged)
     }
 
-    /// Returns the limit for log compaction. A peer that has responded within one election timeout needs the entries after this
-    /// index, either now or after the snapshot that it is receiving. Without such a peer, the result is the largest index.
+    /// Returns the limit for log compaction: some live peer needs the entries after this index, either now or after the snapshot that
+    /// it is receiving. A peer is live if it has responded within one election timeout. The result is `u64::MAX` if there is no limit.
     pub fn needed_by_peers(&self) -> Index {
         let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))

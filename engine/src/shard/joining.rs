@@ -11,13 +11,13 @@
 //!
 //! # Rejoins
 //!
-//! A node also joins without a request, if its group cannot trust its replica. That replica is deleted, and a new one **rejoins**.
-//! There are two kinds of rejoin:
+//! If a group cannot trust this node's replica, the node deletes that replica, and a new one **rejoins**. A rejoin needs no caller.
+//! There are two kinds:
 //!
-//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`super::rejoining`]). The core's `rejoins_as` is
-//!   `Some` only during this kind of rejoin, and holds the role and address to request.
-//! - A **rejoin after log damage** replaces a **quarantined** replica: one that may have lost a vote or an acknowledged entry. It requests
-//!   the replica's former role and address. The core's `is_joining` is true for a quarantined replica too.
+//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`super::rejoining`]). It is stored in the log, so
+//!   it survives a restart. The core's `rejoins_as` holds the role and address to request, and is `None` at all other times.
+//! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
+//!   acknowledged entry. It counts as joining (`is_joining`), and requests its former role and address.
 
 use super::replica::Replica;
 use super::turn::Turn;
@@ -39,7 +39,7 @@ pub(super) struct Rejoin {
     join_callers: Vec<(Member, JoinReply)>,
     /// Callers that wait for the node to leave after it has rejoined. Only an automatic rejoin has any.
     leave_callers: Vec<LeaveReply>,
-    /// True for an automatic rejoin, and false for a rejoin after log damage.
+    /// True for an automatic rejoin, and false for a rejoin after quarantine.
     is_automatic: bool,
 }
 
@@ -79,7 +79,7 @@ impl<P, R> Replica<P, R> {
         } else {
             Vec::new() // the replica's deletion completes these calls
         };
-        // `Some` for a rejoin after log damage: the replica is quarantined, and is asking to join with this role and address.
+        // The role and address of a rejoin after quarantine, or `None` if there is no such rejoin.
         let requested_in_quarantine = self
             .raft
             .requested_member()
@@ -95,7 +95,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Whether the replica can be deleted without its group's consent. All of these must hold:
-    /// - It is joining, and has no entries. Its lifecycle phase then has the right `Deletion::OnRequest`.
+    /// - It is joining, and has no entries. `Deletion::OnRequest` marks the lifecycle phases in which that holds.
     /// - It cannot count towards a quorum yet. A witness (a voter without data) may count even while it is joining.
     /// - It knows no leader. A replica that knows one is already a member, so the group must remove it first.
     fn may_leave_unilaterally(&self) -> bool {
@@ -126,8 +126,8 @@ impl<P, R> Replica<P, R> {
 
     /// Starts to leave the group. The caller gets its response when the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
-        // Some replicas cannot ask for removal: those whose log conflicts with the group's, and those that are about to be exported.
-        // Such a replica leaves by an export, which saves its data to a file. It is deleted afterwards.
+        // An *export* saves a replica's data to a file, and then deletes the replica. A replica whose log conflicts with the group's
+        // cannot ask for its removal, so it leaves by an export. The same holds for a replica that already awaits an export.
         if self.try_leave_by_export(turn) {
             self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn); // makes the shard collect the replica's output
@@ -140,7 +140,7 @@ impl<P, R> Replica<P, R> {
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
-            // No automatic rejoin is running, so the node asks to leave now. Otherwise it asks when that rejoin has ended.
+            // The node asks to leave at once. During an automatic rejoin, the request would instead wait until that rejoin has ended.
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
     }
@@ -266,8 +266,9 @@ impl<P, R> Shard<P, R> {
         if membership.members.len() == 1 {
             return Err(JoinError::NobodyToAsk);
         }
-        // A node that deletes its replica only in order to rejoin is not leaving. `membership_before_rejoin` is `Some` in that case.
-        if self.is_being_removed(group) && self.membership_before_rejoin(group).is_none() {
+        // A node that deletes its replica only in order to rejoin is not leaving.
+        let has_pending_rejoin = || self.membership_before_rejoin(group).is_some();
+        if self.is_being_removed(group) && !has_pending_rejoin() {
             return Err(JoinError::Leaving(group));
         }
         let joined_replica = self
@@ -293,11 +294,11 @@ impl<P, R> Shard<P, R> {
         Ok(own_member.clone())
     }
 
-    /// Creates a replica that waits for the group's state. If this node had an earlier replica, the new one inherits its term and
-    /// vote.
+    /// Creates a replica that waits for the group's state. `rejoins_as` is the role and address to store for an automatic rejoin.
     ///
-    /// It also inherits the index of the membership that removed the earlier replica, so that no older membership can remove the
-    /// new one. `rejoins_as` is the role and address to store for an automatic rejoin.
+    /// If this node had an earlier replica of the group, the new one inherits these values from `left_groups`:
+    /// - The term and the vote.
+    /// - The index of the membership that removed the earlier replica, so that no older membership can remove the new one.
     pub(super) fn create_joining(
         &mut self,
         group: GroupId,
@@ -315,7 +316,7 @@ impl<P, R> Shard<P, R> {
             is_witness: role == MemberRole::Witness,
             membership,
         };
-        // The last argument is the reply to a bootstrap call, which a join does not have.
+        // The last argument is the caller that waits for a new group's creation. A join has none.
         self.create(group, description, hard_state, rejoins_as, None);
     }
 

@@ -14,7 +14,7 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! The field `Replica::transitions` tracks these steps, and is `None` most of the time. The method `transitions()` creates its value.
+//! The field `Replica::transitions` holds the state of these steps. It is `None` until the method `transitions()` allocates it on demand.
 //!
 //! The caller of a change waits as a `ProposedChange` until the change has a log index, and then as an `AppendedChange`.
 
@@ -140,7 +140,7 @@ impl<P, R> Replica<P, R> {
         }
         let bytes = blocks.iter().map(|block| block.bytes().len()).sum();
         let entries = blocks.iter().map(Block::count).sum();
-        self.load.add(turn.ticks, entries); // the shard uses the load to choose a group to move to another shard
+        self.load.add(turn.ticks, entries); // measures the group's load, for balancing between shards
         let task = if self.is_witness {
             ApplyTask::Pass(self.group, last_index) // only advances the applied index
         } else {
@@ -157,9 +157,10 @@ impl<P, R> Replica<P, R> {
         self.on_bytes_submitted(turn, bytes);
     }
 
-    /// Puts changes into effect as soon as they are committed, if the replica cannot apply entries. That is the case while it waits
-    /// for a snapshot, or is halted at an entry that its state machine cannot apply. Such a replica never reaches step 1. Without
-    /// this function, the group could deadlock:
+    /// Schedules step 2 for the committed changes of a replica that cannot apply entries, and therefore never reaches step 1. Such a
+    /// replica waits for a snapshot, or is halted at an entry that its state machine cannot apply.
+    ///
+    /// Without this function, the group could deadlock:
     /// 1. The replica has the group's newest entry, so no other replica can be elected.
     /// 2. It may not campaign while a committed change is not in effect.
     /// 3. The group has no leader, so the replica never gets a snapshot.
@@ -178,7 +179,7 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn reconfigure(&mut self, turn: &mut Turn<P, R>) {
         let old_membership_index = self.raft.membership().index;
-        // A change may turn a witness into a member with data. That change is the last one before which the replica was a witness.
+        // The index of the last change that finds the replica as a witness. If the replica ends up with data, that change has made it so.
         let mut last_change_as_witness = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
@@ -206,8 +207,8 @@ impl<P, R> Replica<P, R> {
         }
         let was_witness = self.update_witness_flag(); // true only if the replica has just ceased to be a witness
         self.refuse_reads_as_witness(turn);
-        // `submitted_index` is the last committed entry that has reached step 1. The core has now seen all changes up to that index,
-        // so those that have not taken effect count as refused below.
+        // `submitted_index` is the last committed entry that has reached step 1. The core has seen all changes up to that index, so
+        // `fail_refused_changes` below can fail those that have not taken effect.
         let submitted_index = self.submitted_index;
         if self.raft.membership().index == old_membership_index {
             self.release_held_apply_tasks(turn); // no change has taken effect, so step 3 has no write to wait for
@@ -291,9 +292,9 @@ impl<P, R> Replica<P, R> {
 
     /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
     ///
-    /// Returns a change whose caller must get its response now, if there is one:
-    /// - The change that was waiting at `index` before, which `appended` replaces.
-    /// - `appended` itself, if the leader's response is so late that the entry at `index` has already reached step 1 or taken effect.
+    /// Returns a change whose caller must get its response at once, if there is one:
+    /// - Normally, `appended` starts to wait at `index`. The result is any earlier change that it displaces there.
+    /// - The leader's message with the index may arrive after the entry has reached step 1 or taken effect. The result is then `appended`.
     pub(super) fn record_appended_change(
         &mut self,
         index: Index,
@@ -302,7 +303,7 @@ impl<P, R> Replica<P, R> {
         if index > self.submitted_index.max(self.raft.membership().index) {
             return self.transitions().appended_changes.insert(index, appended);
         }
-        // The response is late. The caller gets a success only if its own entry is applied, and has produced the current
+        // The leader's message is late. The caller gets a success only if its own entry is applied, and has produced the current
         // membership. Otherwise the outcome is unknown.
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();

@@ -1,10 +1,11 @@
 //! Repairs ("refills") a replica whose state is damaged, or whose log cannot be read. The **state** is the data of its state machine.
 //!
 //! The **apply stage** is the worker that applies committed entries. If the state machine fails at an entry, the apply stage **halts**
-//! the group: it applies no further entries, and calls for a repair (`on_halted`). The replica then tries these remedies in order:
-//! 1. It restores its own snapshot, and replays its log.
-//! 2. It gets a snapshot from a peer.
-//! 3. It waits.
+//! the group: it applies no further entries, and calls for a repair (`on_halted`). The replica then tries three remedies in order.
+//! It starts each one by passing an input to its Raft logic, the **Raft core** (`self.raft`), with `self.step`:
+//! 1. `StateLost(Some(snapshot))`: the replica restores its own snapshot, and replays its log.
+//! 2. `StateLost(None)`: the replica requests a snapshot from a peer.
+//! 3. `Halt`: the replica applies nothing, and waits.
 //!
 //! A remedy has failed if the state machine fails again at the same entry or an earlier one.
 //!
@@ -20,11 +21,7 @@
 //! Other modules also use `stop_serving`, for a replica whose data is intact but must not be served. Such a stop is a **withdrawal**,
 //! and starts no repair.
 //!
-//! The **Raft core** (`self.raft`) carries out the remedies. `self.step` passes it an input, and `turn` collects the output of the
-//! current iteration of the event loop. These inputs start the remedies:
-//! - `StateLost(Some(snapshot))` restores that local snapshot.
-//! - `StateLost(None)` requests a snapshot from a peer.
-//! - `Halt` stops applying entries.
+//! The parameter `turn` collects the output of the current iteration of the event loop.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -150,7 +147,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Returns the newest local snapshot from which the log can be replayed. If there is none and the log has never been
-    /// compacted, returns an empty snapshot at index 0.
+    /// compacted, returns an empty snapshot at index 0. `None` means that only a peer's snapshot can help.
     fn snapshot_to_replay_from(&self) -> Option<Snapshot> {
         let last_compacted = self.raft.log().first().prev();
         let newest = self
@@ -178,8 +175,8 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
         if self.is_witness || self.awaits_state() {
             if self.raft.log().needs_snapshot() {
-                // The Raft core must still learn that the state has failed. Otherwise:
-                // 1. The core waits for a snapshot only because an entry is unreadable.
+                // The Raft core already waits for a snapshot, but must still learn that the state has failed. Otherwise:
+                // 1. The core knows only one reason for its wait: a log entry is unreadable.
                 // 2. A leader overwrites that entry, which ends the wait.
                 // 3. The replica continues with the failed state.
                 self.step(turn, Input::StateLost(None));
@@ -261,7 +258,8 @@ impl<P, R> Replica<P, R> {
     ) {
         self.transitions().held_apply_tasks = None;
         self.raft.discard_witness_entries(added_at);
-        self.raft.evict_entries(); // drops cached entries, because missing payloads are detected only in reads from disk
+        // Cached entries may lack their payloads too. Only a read from disk detects that, so the cache is emptied.
+        self.raft.evict_entries();
         self.step(turn, Input::StateLost(None));
         // The state is missing, which is reported like damage. A withdrawal would mean that the data is intact.
         let error = GroupError::Damaged("it was a witness, which has no data".to_owned());
@@ -280,7 +278,8 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true; // the shard runs its loop again at once, without waiting for an input
     }
 
-    /// Handles an entry that the log cannot read. The Raft core already knows of it, and awaits a snapshot if the entry is unapplied.
+    /// Handles an entry that the log cannot read. The Raft core has already handled the read error. If the entry is unapplied, the core
+    /// has started to wait for a snapshot, so `awaits_state` is true.
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;
         let is_entry_unapplied = self.awaits_state();

@@ -21,12 +21,12 @@
 //! - A *chunk's checksum* covers the chunk, its number, and the snapshot's group, index and term. It therefore also detects a chunk or
 //!   trailer from another position or snapshot.
 //! - The *running checksum* covers all bytes before the trailer, and is the trailer's last field.
-//! - The *file checksum* covers all bytes, including the trailer. It is not stored: a reader continues the running checksum over
-//!   the trailer's bytes, and needs no other chunk for that. Only the file checksum distinguishes two different states with the same
-//!   group, index and term. A correct state machine never produces such states.
+//! - The *file checksum* covers all bytes, including the trailer. It is not stored, but is computed by continuing the running
+//!   checksum over the trailer's bytes. It identifies the file's content: two snapshots with the same group, index and term can hold
+//!   different states if the state machine is faulty.
 //!
-//! The order of the trailer's fields matters. The CRC-32 of any data followed by its own CRC-32 is a constant. If the running checksum
-//! directly followed the bytes that it covers, all files would therefore have the same file checksum.
+//! The running checksum must not directly follow the bytes that it covers, so the trailer's other fields precede it. The CRC-32 of any
+//! data followed by its own CRC-32 is a constant, so all files would otherwise have the same file checksum.
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)

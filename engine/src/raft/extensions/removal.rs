@@ -1,12 +1,15 @@
 //! How a replica learns of its removal, and when it may be deleted.
 //!
-//! A removed replica may never get the entry that removes it, because the leader stops replicating to it. A replica therefore sends
-//! [`Rpc::MembershipRequest`] to its peers when it has no leader, or is not in its own configuration. A peer that has applied a
-//! configuration without the replica responds with [`Rpc::RemovalNotice`].
+//! A removed replica may never get the entry that removes it, because the leader stops replicating to it. It asks its peers instead:
+//!
+//! 1. The replica sends [`Rpc::MembershipRequest`] when it has no leader, or is not in its own configuration (`maybe_request_membership`).
+//! 2. A peer that has applied a configuration without the replica responds with [`Rpc::RemovalNotice`] (`on_membership_request`).
+//! 3. The replica collects the notices that are not outdated (`on_membership_report`).
+//! 4. When a quorum has sent notices, the replica tells its node to delete it (`maybe_finish_removal`).
 //!
 //! A notice holds a **report**: the sender's membership, its applied index, and a summary of its log. A **membership** is a configuration
-//! with the members' addresses and the index of its last change. Any report whose membership lacks the replica counts as a removal
-//! notice, also the report in a `CommitNotice` (see below) or in a `HistoryResponse` (`history.rs`).
+//! with the members' addresses and the index of its last change. Two other messages hold a report too, `CommitNotice` and
+//! `HistoryResponse`. Any report whose membership lacks the replica counts as a removal notice.
 //!
 //! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
 //!
@@ -18,10 +21,10 @@
 //! members have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no
 //! data is lost.
 //!
-//! A notice may be outdated, because its sender has missed that the replica has joined again. The replica therefore ignores a sender
-//! whose applied index is below the last configuration change in the replica's own log. That check suffices, because a replica must
-//! have the change that added it before it acknowledges any later entry. After a restart, the replica must first **scan** its
-//! unapplied entries to find that change.
+//! A notice may be outdated. For example, the replica is removed at index 10 and added again at index 20, but the sender has applied
+//! only index 15. The replica therefore ignores a sender that has not applied the last configuration change in the replica's own log.
+//! That check suffices, because a replica must have the change that added it before it acknowledges any later entry. After a restart,
+//! the replica must first **scan** its unapplied entries to find that change.
 //!
 //! # Voters that lack the commit index
 //!
@@ -42,20 +45,20 @@
 //! A removal notice also tells a replica that the group continues without it in these cases:
 //!
 //! - The replica is [**quarantined**](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
-//! - The node's disk was **wiped**. Each data directory has a random id, its [**incarnation**](super::incarnation), and the group has
-//!   recorded the id of the earlier directory.
+//! - The node's disk was **wiped**. Each data directory has a random id, its [**incarnation**](super::incarnation), which the
+//!   membership records. After a wipe, the membership has an **other incarnation** of the node: the id of the earlier directory.
 //! - An operator has forced a minority of the group to continue alone, which is a [**quorum recovery**](super::recovery). Each
 //!   recovery raises the term by a large, fixed amount, so [`recovery_count`] can derive the number of recoveries from a term.
 //!
 //! # Joining replicas
 //!
-//! A new replica is not in the configuration either, but must not conclude that it was removed. Two conditions describe it. They
-//! are independent, although a new replica starts with both:
+//! A new replica is not in the configuration either, but must not conclude that it was removed. Two independent conditions both hold
+//! for a new replica:
 //!
-//! - `is_joining` describes the replica's data. The replica accepts no entries, because it has not installed its first snapshot yet.
-//!   This condition also holds for a quarantined replica.
-//! - `is_join_pending` describes the node's request. The node has asked for a role in the group, and does not have that role yet. This
-//!   condition also holds for a learner that waits for its promotion.
+//! | Condition | Meaning | Also holds for |
+//! |---|---|---|
+//! | `is_joining` | The replica accepts no entries until it has installed a first snapshot | A quarantined replica |
+//! | `is_join_pending` | The node has asked for a role that it does not have yet | A learner that waits for its promotion |
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -131,8 +134,8 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        // A new replica that waits to be added does not ask. A learner that waits for its promotion has its snapshot, and does ask:
-        // it may lack only the commit index, and be the only possible leader.
+        // A new replica that waits to be added does not ask. A learner that waits for its promotion does ask: the promotion may be
+        // committed without its knowledge, and the group may have no other possible leader.
         let is_new_replica = self.is_joining() && self.is_join_pending();
         let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
         // A replica also asks periodically while the group has not recorded its incarnation.
@@ -165,8 +168,9 @@ impl Group {
     /// this replica is a voter without a leader, and no response otherwise.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // An idle group stops its heartbeats only after its peers have responded to one (`quiescence.rs`). The sender's earlier
-            // response no longer counts: this request has the same wire form as `WakeUp`, the last message of a failing peer.
+            // This request may mean that the sender is failing: a failing peer sends `WakeUp`, and both messages have the same encoding.
+            // The leader of an idle group must therefore get a new response from the sender before it stops its heartbeats
+            // (`quiescence.rs`).
             leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {
@@ -204,8 +208,8 @@ impl Group {
         peer_log: PeerLog,
     ) {
         let is_known_sender = self.leader == Some(from) || self.known_peers().contains(&from);
-        // A wiped initial member (a *founder*) may know no current member. It therefore also trusts an unknown sender whose membership
-        // has the same founders as its own.
+        // A *founder* is an initial member of the group. After a wipe, it knows only the other founders, which may all have left. It
+        // therefore also trusts an unknown sender whose membership has the same founders as its own.
         if !is_known_sender && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
@@ -217,8 +221,8 @@ impl Group {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
-            // A new witness must get a confirmed commit index (its barrier) from the leader before it joins. Any of the reported
-            // members may be that leader.
+            // Before a new witness joins, it must ask the leader for a *barrier*: a commit index that a quorum has confirmed. Any of the
+            // reported members may be that leader.
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
@@ -258,12 +262,13 @@ impl Group {
 
     /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
     fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
-        // A member is listed in its own membership, so only a strictly newer one can show its removal. An equal index suffices for a
-        // non-member, and for a replica whose incarnation is not the recorded one.
-        let is_outdated = if self.is_non_member() || self.group_has_other_incarnation() {
-            membership.index < self.membership.index
-        } else {
+        // A regular member is listed in its own membership, so only a strictly newer one can show its removal. For any other replica,
+        // a membership with the same index can show it too.
+        let is_regular_member = !self.is_non_member() && !self.group_has_other_incarnation();
+        let is_outdated = if is_regular_member {
             membership.index <= self.membership.index
+        } else {
+            membership.index < self.membership.index
         };
         let configuration = membership.configuration();
         // A real membership has voters, and its sender has applied it.
@@ -273,19 +278,20 @@ impl Group {
         // A membership that lists this node with another incarnation means another replica, and so lacks this one too.
         let lacks_this_replica =
             is_valid && (reports_other_incarnation || !configuration.contains(self.node));
-        // A joining replica ignores the report in the two cases below, because its addition may still come. Both cases have one
-        // exception: the report is the first evidence that the group has recorded an earlier incarnation of this node.
+        // A joining replica on a wiped disk may learn from this report that the group still lists its earlier incarnation. That
+        // news overrides the next two reasons to ignore a report.
         let reveals_old_incarnation =
             reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
-        // Case 1: A replica that waits to be added expects to be missing from the membership.
+        // Reason 1: A replica that waits to be added expects to be missing from the membership.
         let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
-        // Case 2: The sender lags, and may not know of this replica's addition yet. `leader_reported_index` is the highest index that
-        // a leader has reported to this replica. It is `None` at first, and the comparison is then false.
+        // Reason 2: The sender has applied less than a leader has reported to this replica, so it may not know of the addition yet.
+        // `leader_reported_index` is `None` until a leader has sent a message, and the comparison is then false.
         let sender_is_behind = self.is_joining()
             && !reveals_old_incarnation
             && Some(applied) < self.lifecycle.leader_reported_index();
-        // `notice_may_predate_rejoin` concerns a quarantined replica, which may have forgotten that it was removed and added again.
+        // A quarantined replica may have forgotten that it was removed and added again. `notice_may_predate_rejoin` keeps it from
+        // accepting a notice of that old removal.
         if is_outdated
             || sender_is_behind
             || awaits_addition
@@ -325,8 +331,8 @@ impl Group {
         let is_log_empty = self.log.last() == Index::ZERO;
         let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
         if is_log_empty || has_lost_term {
-            // Of such replicas, only a quarantined one may still have data, in its state machine. That data is at risk if a quorum
-            // recovery lies between the replica's term and that of the notices.
+            // The log is empty or damaged, so only the state machine of a quarantined replica may still have data. That data is at
+            // risk if a quorum recovery lies between the replica's term and that of the notices.
             let has_term_to_compare = self.term() > Term::ZERO;
             return self.is_quarantined()
                 && has_term_to_compare
