@@ -85,7 +85,7 @@ enum TickTask {
     ShortenLog(GroupId, u64),
     /// Deletes a replica. See [`Host::discard`].
     Discard(GroupId),
-    /// Ends a replica's wait for the export of its data to a file. See [`Host::discard_exported`].
+    /// Reports that a replica's data has been exported (saved to a file). See [`Host::discard_exported`].
     DiscardExported(GroupId),
     /// Stops a replica before its export. See [`Host::stop_replica_for_export`].
     StopForExport(GroupId),
@@ -221,7 +221,7 @@ impl<M: StateMachine> Host<M> {
             leading: Leading::default(),
             membership_calls: Mutex::default(),
             proposal_budget: Budget::new(config.queue_bytes),
-            // The account tracks the disk's free space. Without an account, the space counts as unlimited.
+            // The snapshot store's `account` tracks the disk's free space. If the store has none, the space counts as unlimited.
             peer_budget: Arc::new(
                 parts
                     .snapshots
@@ -270,7 +270,7 @@ impl<M: StateMachine> Host<M> {
         for index in 0..host.inner.config.snapshot_threads {
             host.spawn(Thread::Snapshots(index), |inner| inner.run_snapshots())?;
         }
-        // Snapshots below this size are handled apart from the large ones. A size of 0 disables that.
+        // Snapshots below `small_snapshot_bytes` get threads of their own. With a limit of 0, no snapshot counts as small.
         if host.inner.parts.machine.small_snapshot_bytes() > 0 {
             host.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
         }
@@ -384,8 +384,10 @@ impl<M: StateMachine> Host<M> {
         self.add_tick_task(group, TickTask::Discard(group));
     }
 
-    /// Reports that a replica's data has been exported to a file, which ends the replica's wait for that export. Depending on why
-    /// it waited, the replica is then deleted, or resumes as a follower. See [`Shard::discard_exported`].
+    /// Reports that a replica's data has been exported (saved to a file).
+    ///
+    /// A replica that may hold the last copy of a write waits for this call before it gives up its data. It is then deleted, or
+    /// resumes as a follower. See [`Shard::discard_exported`].
     #[doc(hidden)]
     pub fn discard_exported(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::DiscardExported(group));
@@ -544,12 +546,12 @@ impl<M: StateMachine> Inner<M> {
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
-        // This filter affects only the join requests of a node that has lost its data. Such a request replaces the member that has this
-        // node's id, and that member might still run in another process, a "twin". The request is therefore dropped until the transport
-        // has probed the member's address and found no twin.
+        // A node that has lost its data sends join requests, which make its groups replace the old member with its node id. That member
+        // might still run in another process, a "twin". These requests are therefore dropped until `may_displace` has probed the old
+        // member's address and found no twin. All other messages have no address to check, and pass.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
-            // A twin that has become silent may only be restarting. It counts as gone only while a `Host::join` call waits.
+            // A twin that no longer responds may just be restarting. Replacing it takes an explicit `Host::join` call (`has_join_caller`).
             address_to_check.is_none_or(|(address, has_join_caller)| {
                 transport.may_displace(address, has_join_caller)
             })

@@ -13,8 +13,10 @@
 //! | Certificates, and only plaintext listeners | In plaintext, and with TLS if that fails |
 //! | Certificates, and listeners of both schemes | With TLS, and in plaintext if that fails (`may_dial_plain` has one exception) |
 //!
-//! The node remembers a second attempt that has worked, and tries that scheme first next time. The fallback to plaintext gives nothing
-//! to an attacker who makes TLS fail, because a node with a plaintext listener accepts plaintext anyway.
+//! If only the second scheme works, the node tries that one first at its next dial of the peer.
+//!
+//! The fallback to plaintext gives nothing to an attacker who makes TLS fail, because a node with a plaintext listener accepts
+//! plaintext anyway.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -57,8 +59,8 @@ impl PeerPorts {
     /// Unix socket), it dials only local peers without TLS.
     fn may_dial_plain(&self, peer: &PeerAddress) -> bool {
         let mut plain_listeners = self.listeners.iter().filter(|(_, has_tls)| !has_tls);
-        let local_listener_suffices = !self.has_tls() || is_local(&peer.host);
-        plain_listeners.any(|(own, _)| local_listener_suffices || !is_local(&own.host))
+        let any_listener_suffices = !self.has_tls() || is_local(&peer.host);
+        plain_listeners.any(|(own, _)| any_listener_suffices || !is_local(&own.host))
     }
 
     /// Extends a peer's addresses with their aliases.
@@ -66,7 +68,7 @@ impl PeerPorts {
         let peer_aliases = self
             .aliases
             .iter()
-            .find(|all| all.iter().any(|one| addresses.contains(one)));
+            .find(|aliases| aliases.iter().any(|alias| addresses.contains(alias)));
         for alias in peer_aliases.into_iter().flatten() {
             if !addresses.contains(alias) {
                 addresses.push(alias.clone());

@@ -152,8 +152,8 @@ impl<M: StateMachine> Host<M> {
     /// Prepares a linearizable read (thesis §6.4). Returns an index once the local state machine has applied every command
     /// that any node acknowledged before this call.
     ///
-    /// Then read from a view of the state machine, and check that the view has applied at least that index. If it has not, the
-    /// replica was removed meanwhile, and the view is missing data.
+    /// The caller then reads from a view of the state machine, and must check that the view has applied at least that index.
+    /// A lower index means that the replica was removed meanwhile, and that the view is missing data.
     pub fn read_index(&self, group: GroupId) -> Pending<Index, ReadError> {
         let (sender, receiver) = oneshot::channel();
         let input = ShardInput::Read(group, sender);

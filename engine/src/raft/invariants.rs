@@ -23,13 +23,14 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                // `applied_conf_index` is the last configuration change that was applied ("followed"). It is normally committed here.
-                // A joining or quarantined replica can have a membership that is newer than its log, so that index is allowed too.
+                // `applied_conf_index` is the last configuration change that was applied ("followed"). It is normally at most the commit
+                // index. A joining replica can have a membership that is newer than its log, so `membership.index` is allowed too.
+                // The same holds for a *quarantined* replica, whose disk may have lost records.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),
             (
-                // A replica is quarantined if its disk may have lost records, and the latest term may be among them.
+                // A quarantined replica may have lost the record of its latest term.
                 log.last_term() <= term || self.is_quarantined(),
                 "no entry has a future term",
             ),

@@ -35,9 +35,9 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// The minimum time for which appends to witnesses wait for a lagging voter. The maximum is twice as long.
+/// The time for which appends to witnesses wait for a lagging voter. The actual wait is between one and two times this value.
 ///
-/// A witness is sent an entry only after the voters with data have it, because a witness cannot pass the entry's payload on.
+/// A witness stores no payload, so it cannot pass an entry on. It is therefore sent an entry only after the voters with data have it.
 pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
@@ -65,15 +65,16 @@ pub struct Leader {
     pub(super) survivors: Option<BTreeSet<NodeId>>,
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// A copy of `transferee` if that node has requested the transfer itself, as the preferred leader or after an offer (`offered_to`).
+    /// The same node as `transferee` if that node has requested the transfer itself, in order to spread the leaders. Only the preferred
+    /// leader and the node in `offered_to` may make that request.
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
-    /// Whether the log has a change that removes this leader's vote. The leader then appends nothing more. If it did:
+    /// Whether the log has a change that removes or demotes this leader. The leader then appends nothing more. Otherwise:
     ///
-    /// 1. It commits and applies the change, and steps down with further entries in its log.
-    /// 2. The remaining voters do not know that the change is committed, so they still need its vote.
-    /// 3. It refuses the vote because its log is longer, and the group never elects a leader.
+    /// 1. The leader commits and applies the change, and steps down with further entries in its log.
+    /// 2. The remaining voters do not know that the change is committed, so they still need the former leader's vote.
+    /// 3. The former leader refuses its vote because its log is longer, and the group never elects a leader.
     ///
     /// The rule also applies if an earlier leader appended the change. This leader then appends only the empty entry of its term.
     pub(super) is_leaving: bool,
@@ -216,7 +217,7 @@ impl Group {
         peers.remove(&self.node);
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
-            // `added_by` is an upper bound for the index of the change that added the peer. The current membership's index is one.
+            // The index of the change that added the peer is unknown. The index of the latest change serves as an upper bound.
             progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
         }
         let mut leader = Leader {
@@ -252,7 +253,7 @@ impl Group {
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
         self.election.campaigns_first = false; // a preferred leader campaigns before the others only until it has led once
-        // A preferred leader that has given the leadership away does not ask for it back. That restriction ends with this election.
+        // A replica that has transferred the leadership away does not ask for it back. Winning an election lifts that restriction.
         self.clear_transfer_record();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
@@ -269,23 +270,26 @@ impl Group {
 
     /// Scans the log for pending configuration changes after a restart. `source` reads the entries from the disk.
     ///
-    /// A restarted replica does not know which of its unapplied entries are configuration changes. Only these replicas run the scan:
+    /// A restarted replica does not know which of its unapplied entries are configuration changes. Most replicas find out as they apply
+    /// the entries. These five need to know earlier, and run the scan:
     ///
     /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
     /// - A replica that a peer has notified of its removal.
     /// - A replica whose state machine cannot apply entries, but which may have to lead for a while ([`super::extensions::refill`]).
-    /// - A replica whose log may hold an uncommitted change, before it acknowledges entries. That change may remove the last voter
-    ///   that has the state machine's data.
-    /// - A voter that may have to issue a *barrier* ([`super::extensions::barrier`]). A new replica has an empty log, so it asks for
-    ///   a committed index, the barrier, and votes only for candidates that have reached it.
+    /// - A replica that must acknowledge entries, and whose log may hold an uncommitted change. Its acknowledgement could commit the
+    ///   removal of the last voter that has the state machine's data.
+    /// - A voter that may have to issue a *barrier* in place of the leader ([`super::extensions::barrier`]).
+    ///
+    /// A barrier is a committed index that a new replica requests. The replica's log is empty, so it uses the barrier instead to judge
+    /// whether a candidate is up to date.
     pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // The leader normally issues a barrier, after a quorum without the new replica has confirmed it. A voter that is in every
-        // quorum needs no confirmation. It steps in if there is no leader, or if the leader is *demoted* (is no longer a voter).
-        // A demoted leader may have no quorum without the new replica.
+        // A barrier normally comes from the leader, and needs the confirmation of a quorum that excludes the new replica. There may be no
+        // such quorum if the group has no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every
+        // quorum then issues the barrier. It needs no confirmation, because nothing can have been committed without it.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);
@@ -374,9 +378,9 @@ impl Group {
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
     ///
-    /// The leader removes the lost members. Once the survivors form a quorum, `recovery_commit_limit` returns `None`, and this
-    /// function returns false. Check-quorum must apply again from then on: a leader that lost a survivor would otherwise never step
-    /// down, and would prevent another recovery.
+    /// The leader removes the other members one by one. The result turns false as soon as the survivors are a quorum of the members
+    /// that are left (`recovery_commit_limit` is then `None`). Check-quorum must apply again from then on. A leader that lost a survivor
+    /// would otherwise never step down, and would prevent another recovery.
     pub(super) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -396,8 +400,8 @@ impl Group {
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter's responses do not count if it has declined this leader's snapshot while a pending change takes its vote away. Its
-    /// node may already have deleted the replica, and created an empty one. That replica responds, but acknowledges no entries.
+    /// A voter's responses do not count if a pending change takes its vote away, and it has also declined this leader's snapshot.
+    /// Its node may then have replaced the replica with an empty one already. An empty replica responds, but acknowledges no entries.
     fn check_quorum_active(&mut self) -> bool {
         let pending = self.pending_configuration();
         let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
@@ -405,7 +409,7 @@ impl Group {
             return false;
         };
         let node = self.node;
-        // The check is tallied like an election in which the active members vote yes. `None` would mean an outstanding vote.
+        // The check is tallied like an election: an active member votes `Some(true)`, and any other member `Some(false)`.
         let is_active = |id| {
             let peer = leader.peers.get(&id);
             let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));

@@ -151,8 +151,8 @@ pub struct Group {
     /// The latest append that matched this follower's log, as `(the leader's term, the append's last index)`. It has two uses:
     ///
     /// - The follower recognises an append that only raises the commit index.
-    /// - A heartbeat commits nothing beyond this index until the membership records this node's `incarnation`. Without that record,
-    ///   the leader cannot detect a wiped disk, and its commit index may rely on entries that this node has lost.
+    /// - The index caps what a heartbeat may commit, until the membership records this node's `incarnation`. Before that, the leader
+    ///   cannot detect a wiped disk, and may assume that this node still has entries that it has lost.
     matched: (Term, Index),
 
     // Membership (thesis ch. 4)
@@ -219,8 +219,9 @@ impl Group {
     /// Creates a replica from its stored state. The replica starts as a follower (Raft §5.2).
     ///
     /// - `own` identifies this node and its data directory.
-    /// - `stored` has the hard state and the log. `description` has the stored membership, and the replica's `standing` in it:
-    ///   for example member or joining. [`Standing::Lost`] is the stored name for "quarantined".
+    /// - `stored` has the hard state and the log.
+    /// - `description` has the stored membership, and the replica's `standing`: whether it is a member, joining or quarantined.
+    ///   The value for "quarantined" is [`Standing::Lost`].
     /// - `applied` is the last index that the state machine has applied.
     /// - `is_preferred_leader` makes the replica campaign at once if the group has never had a leader.
     /// - `seed` determines all random choices, such as election timeouts.
@@ -265,10 +266,10 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // The state machine's data of a joining or quarantined replica is unusable, so nothing is applied until a snapshot arrives.
+            // The replica is joining or quarantined. Its state machine's data is unusable, so nothing is applied until a snapshot arrives.
             //
-            // One replica skips this branch: it was stored as quarantined (`Standing::Lost`), and its log is not empty. That happens
-            // when a disk is restored from an older copy. The data is then old, but still matches the log.
+            // The condition exempts a replica that was stored as quarantined and has log entries. Its disk was restored from an older
+            // copy, so its state machine's data is old, but still matches the log.
             log.mark_state_lost();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;

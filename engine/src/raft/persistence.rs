@@ -36,7 +36,7 @@ pub(super) struct PendingWrite {
 impl Group {
     /// Collects all unwritten changes into one write. A new commit index alone causes no write, because Raft can recover it.
     pub(super) fn queue_write(&mut self) {
-        // This is the current term and vote, with the commit index of the last write. Comparing it ignores a new commit index.
+        // The commit index is copied from the last write, so that the comparison below sees only a new term or vote.
         let with_written_commit = HardState {
             commit: self.writes.hard_state.commit,
             ..self.hard_state

@@ -57,7 +57,8 @@ pub fn joint_index(
 /// Every majority of `voters` includes a remaining voter that holds the returned index. The remaining voters can therefore block the
 /// election of a candidate that lacks a committed entry. The result is zero if too few voters remain for that.
 ///
-/// For example, voters A, B and C hold 9, 7 and 9, and C leaves. The result is 7, because B alone remains of the majority of B and C.
+/// For example, voters A, B and C hold 9, 7 and 9, and C leaves. B and C are a majority, in which only B remains. B holds 7, so the
+/// result is 7.
 pub fn blocking_index(
     voters: &BTreeSet<NodeId>,
     stays: impl Fn(NodeId) -> bool,
@@ -67,8 +68,9 @@ pub fn blocking_index(
     let mut indexes: Vec<Index> = remaining.map(matched).collect();
     indexes.sort_unstable();
     let blocking_count = voters.len().div_ceil(2); // any set of this many voters overlaps every majority
-    let at = indexes.len().checked_sub(blocking_count);
-    at.and_then(|at| indexes.get(at))
+    let position = indexes.len().checked_sub(blocking_count);
+    position
+        .and_then(|position| indexes.get(position))
         .copied()
         .unwrap_or_default()
 }

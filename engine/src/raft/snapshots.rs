@@ -1,10 +1,14 @@
 //! Snapshots (Raft §7, thesis ch. 5): a leader sends one in place of compacted entries, and a follower installs it.
 //!
-//! [`Group`] handles only a snapshot's metadata. Its caller writes, sends and restores the file. In this module, a replica's *state*
-//! is the data of its state machine. A replica can lose its state and keep its log, and then requests a snapshot.
+//! [`Group`], one replica, handles only a snapshot's metadata. Its caller writes, sends and restores the file.
 //!
-//! A replica that joins a running group also starts from a snapshot. It first asks the group for a committed index, its
-//! **barrier**, and declines any snapshot that does not cover that index ([`super::extensions::barrier`]).
+//! A follower needs a snapshot in three cases:
+//!
+//! 1. The leader has compacted entries that the follower lacks.
+//! 2. The follower has kept its log, but has lost its **state**, the data of its state machine. It then requests a snapshot.
+//! 3. The follower is **joining**: it is new to a running group, and has no log. It first asks the group for a recent commit index,
+//!    its **barrier**, and then requests a snapshot. It declines a snapshot that is older than the barrier
+//!    ([`super::extensions::barrier`]).
 
 use rand::Rng;
 
@@ -43,8 +47,8 @@ impl Group {
         // peer gets all later entries from this log.
         let last_unavailable = self.log.state_floor();
         let min_index = match peer.state_missing {
-            // The peer has requested a snapshot at index `requested` or later. It also needs the current membership, because an older
-            // snapshot may date from before its node was removed and added again.
+            // The peer has requested a snapshot at index `requested` or later. The snapshot must also include the latest membership change
+            // (`membership.index`). An older snapshot may date from before the peer was removed and added again.
             Some(requested) => requested.max(last_unavailable).max(self.membership.index),
             None => last_unavailable,
         };
@@ -55,8 +59,8 @@ impl Group {
                 && configuration.witnesses.contains(&to)
                     == self.configuration.witnesses.contains(&to)
         };
-        // `source.snapshot` returns the newest snapshot if it reaches the given index, and otherwise arranges for a new one. The second
-        // call asks for a snapshot with the current membership, which always suits the peer.
+        // `source.snapshot` returns the newest snapshot if it reaches the given index. Otherwise it returns `None`, and arranges for a
+        // new one. The second call asks for a snapshot with the current membership, which always suits the peer.
         let found = source.snapshot(min_index).filter(suits_peer);
         let found = found.or_else(|| source.snapshot(min_index.max(self.membership.index)));
         let Some(snapshot) = found else {
@@ -104,13 +108,12 @@ impl Group {
         peer.on_snapshot_ended(outcome);
     }
 
-    /// Requests a snapshot from the leader. The request names the lowest acceptable index:
+    /// Requests a snapshot from the leader. The request names the lowest index that the snapshot may have:
     ///
-    /// | The replica | Lowest acceptable index |
-    /// |---|---|
-    /// | Is not joining. | That of its last compacted or unreadable entry, so that its log continues after the snapshot. At least 1. |
-    /// | Is joining. | Zero, which tells the leader that the replica is joining and has no log. |
-    /// | Is joining, and has declined a snapshot in this term. | The next index after that snapshot, or the leader would resend it. |
+    /// - A member names its last compacted or unreadable entry, so that its log continues after the snapshot. The index is at least 1.
+    /// - A joining replica names index 0, which tells the leader that the replica has no log.
+    /// - A joining replica that has declined a snapshot in this term names that snapshot's index plus 1. The leader would otherwise
+    ///   send the same snapshot again.
     ///
     /// A joining replica that does not know its barrier yet requests the barrier instead.
     pub(super) fn request_snapshot(&mut self, leader: NodeId) {
@@ -185,7 +188,8 @@ impl Group {
         // An index in the upper half of the `u64` range can only come from a faulty peer, and could overflow later.
         let is_plausible =
             index.0 < u64::MAX / 2 && Term::ZERO < term && term <= self.hard_state.term;
-        // A snapshot at or below the commit index is stale, unless the replica needs it for its state and the log continues after it.
+        // A snapshot at or below the commit index is normally stale. It is still useful if the replica has lost its state, and the log
+        // can supply all entries after the snapshot.
         let restores_missing_state = self.log.needs_snapshot() && index >= self.log.state_floor();
         if (index <= self.log.commit() && !restores_missing_state) || !is_plausible {
             return;
@@ -209,8 +213,8 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        // `history` lists the leaders that wrote this log, in order to detect diverged logs. The list may describe the discarded
-        // entries, so the replica adopts the current leader's list.
+        // `history` lists the leaders that wrote this log. Replicas compare these lists to detect diverged logs. This replica's list
+        // may describe the discarded entries, so it adopts the current leader's list.
         self.history.on_tail_replaced();
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write

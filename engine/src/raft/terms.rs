@@ -3,9 +3,12 @@
 //! Terms are Raft's logical clock (Raft §5.1, Figure 2). A replica that sees a newer term adopts it and becomes a follower.
 //! A message of an older term is rejected, and its sender learns the current term.
 //!
-//! A message passes through `on_message`, `on_history_checked_message` and `check_term`, and `dispatch` then calls its handler.
-//! The message's `Scope` says which rules apply. For example, only a leader sends a message of scope `Leader`, and the rules of terms
-//! do not apply to a message of scope `AnyTerm`.
+//! A message passes through four steps:
+//!
+//! 1. `on_message` decodes it, and checks that the sender's log has not diverged from this replica's. This is the *history check*.
+//! 2. `on_history_checked_message` checks the sender's membership.
+//! 3. `check_term` applies the rules of terms. A message whose `Scope` is `AnyTerm` skips this step.
+//! 4. `dispatch` calls the message's handler.
 //!
 //! The checks also cover two failures that the paper excludes:
 //!
@@ -16,10 +19,12 @@
 //! # Messages from non-members
 //!
 //! A non-member is a node outside this replica's configuration. It cannot propose entries or request a leadership transfer, and it
-//! can ask to join only for itself. It may still be a valid leader or candidate, because it may have been added while this replica
-//! was behind (thesis §4.1). The replica accepts a non-member in those roles only if the replica's configuration may be out of date.
+//! can ask to join only for itself.
 //!
-//! Dropping a message is always safe. A replica that drops the messages of a valid leader does so only for a while:
+//! A non-member may still be a valid leader or candidate, because the group may have added it while this replica was behind (thesis
+//! §4.1). The replica accepts such a leader or candidate only if it has reason to think that its own configuration is out of date.
+//!
+//! The replica may therefore drop the messages of a valid leader. That is safe, and it lasts only for a while:
 //!
 //! 1. A majority elects a leader that this replica does not know.
 //! 2. The former leader loses its quorum and steps down.
@@ -53,15 +58,17 @@ impl Group {
             tracing::debug!(group = %self.id, from = %envelope.from, "misdirected message");
             return;
         }
-        // A stopped replica ignores all messages: its group has continued without it, or its data is being exported. A replica that
-        // runs a quorum recovery ignores all members except the survivors.
+        // A replica is stopped if its group has continued without it, or while its data is saved to a file. It ignores all messages.
+        // A replica that runs a quorum recovery ignores all members except the survivors.
         if self.is_stopped() || self.own_recovery_excludes(envelope.from) {
             return;
         }
         // The logs are compared only if both nodes have an incarnation. The value 0 means that a node has none.
         let has_incarnations = self.incarnation != 0 && envelope.incarnation != 0;
-        // Two requests of this replica carry a nonce, by which the decoder recognises the response. `HistoryRequest` asks for a summary
-        // of a peer's log. `BarrierRequest` asks for a recent commit index (the *barrier*), before the replica takes part in the group.
+        // The decoder recognises the responses to two of this replica's requests by their nonces:
+        // - `HistoryRequest` asks for a summary of a peer's log, for the history check.
+        // - `BarrierRequest` asks for a recent commit index, the *barrier*. A joining or quarantined replica needs that index before
+        //   it takes part in the group.
         let nonces = Nonces {
             history: has_incarnations.then(|| self.history.nonce()),
             barrier: self.lifecycle.barrier().map(|barrier| barrier.nonce),
@@ -147,10 +154,11 @@ impl Group {
                 self.on_forwarded_conf_change(from, request, *change);
             }
             Rpc::TransferLeadership { to } => self.on_transfer(to),
-            // In each of the next two arms, both messages have the same wire form, so one handler covers both meanings.
+            // A `LeadershipRequest` is encoded like a `LeadershipOffer`, and a `MembershipRequest` like a `WakeUp`. Each pair therefore
+            // shares a handler.
             Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
-            // Each of these reports the sender's membership, and may include a summary of its log with its commit index.
+            // A `report` has the sender's membership. Its optional `history` summarises the sender's log, including the commit index.
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
@@ -167,8 +175,7 @@ impl Group {
                 );
             }
             Rpc::BarrierRequest { nonce } => self.on_barrier_request(from, nonce),
-            // `check_history` and `on_history_checked_message` handle the first three. `StaleTerm` carries nothing but its term, which
-            // `check_term` has handled.
+            // Earlier steps have handled these messages. `StaleTerm` carries nothing but its term, so `check_term` was all that it needed.
             Rpc::HistoryRequest { .. }
             | Rpc::HistoryUnsupported
             | Rpc::BarrierResponse { .. }
@@ -209,8 +216,10 @@ impl Group {
 
     /// Handles a message of a newer term. Returns whether the message still needs its handler.
     ///
-    /// The replica adopts that term, except in the first three cases below. A pre-vote and its grant carry the term of a planned
-    /// election, which has not begun yet.
+    /// The replica adopts the newer term, with two exceptions:
+    ///
+    /// - It ignores a candidate while its leader is alive.
+    /// - A pre-vote and its grant carry the term of a planned election, which has not begun yet.
     fn on_newer_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
         match rpc {
             Rpc::PreVote(request) | Rpc::RequestVote(request)
@@ -252,8 +261,9 @@ impl Group {
 
     /// Responds to a message of an older term, so that its sender learns the current one (Raft Figure 2).
     ///
-    /// Without the response, a replica with a higher term than the leader's could ignore that leader forever. The replica cannot rely
-    /// on a campaign to spread its term: peers with pre-vote and check-quorum ignore the campaign, and a joining replica starts none.
+    /// The response may be the only way for a leader to learn of this replica's higher term. Without it, the replica could ignore that
+    /// leader forever. A campaign would not spread the term: peers with pre-vote and check-quorum ignore it, and a joining replica never
+    /// campaigns.
     fn on_old_term(&mut self, from: NodeId, rpc: &Rpc) {
         match rpc {
             Rpc::AppendEntries { .. } | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => {
@@ -300,8 +310,9 @@ impl Group {
 const LEADERLESS_TIMEOUTS: u32 = 2;
 
 impl Group {
-    /// Drops a non-member's message, unless the rules in the module documentation accept it. Returns true if it is dropped.
-    /// A dropped proposal gets a refusal. Only the arm with `return false` accepts a message.
+    /// Filters a non-member's message by the rules in the module documentation. Returns true if the message is dropped.
+    ///
+    /// The arm with `return false` accepts the message, and all other arms drop it. The sender of a dropped proposal gets a refusal.
     pub(super) fn intercept_non_member_message(
         &mut self,
         from: NodeId,

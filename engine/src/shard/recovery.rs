@@ -32,7 +32,7 @@ impl<P, R> Shard<P, R> {
         };
         if checked.is_ok() {
             self.with_replica(group, |replica, turn| {
-                // If an earlier recovery has excluded and stopped this replica (an "outcast"), the replica must run again first.
+                // An earlier recovery may have left this replica out, which has stopped it as an "outcast". This call resumes it.
                 replica.clear_outcast(turn);
                 replica.step(turn, Input::Recover(survivors));
             });

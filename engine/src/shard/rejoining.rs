@@ -1,23 +1,25 @@
-//! Brings a replica back into its group after its node's disk was wiped or replaced.
+//! Brings a replica back into its group after its node's disk was wiped, replaced or rolled back. This process is a **rejoin**.
 //!
-//! A group records each member's **incarnation**, the random id of its data directory (`raft/extensions/incarnation.rs`). A replica
-//! with another incarnation is **uncounted**: it does not count towards a quorum. A **rejoin** makes it count again:
+//! Each data directory has a random id, its **incarnation**, and a group records the incarnation of each member
+//! (`raft/extensions/incarnation.rs`). A wiped node has a new incarnation, which differs from the recorded one. Its replica is then
+//! **uncounted**: it does not count towards a quorum. A rejoin makes it count again:
 //!
-//! 1. A peer reports a membership that has this node's former incarnation. The replica stops serving (`advance_rejoin`).
-//! 2. The replica chooses its **desired role and address** (`on_uncounted`). The default is what the group has recorded for the node.
-//!    The application can name another role or address in a `Join` call, or another address in a `Bootstrap` call.
+//! 1. A peer reports a membership that has this node's former incarnation. The replica stops serving clients (`advance_rejoin`).
+//! 2. The replica chooses the role and address with which it will return, its `desired_member` (`on_uncounted`). The default is what
+//!    the group has recorded. The application can override both in a `Join` call, or the address in a `Bootstrap` call.
 //! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
 //! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A voter with data starts as a learner.
 //! 5. The rejoin ends when the replica has its desired role and address (`end_rejoin`). The replica then serves again.
 //!
-//! The replica's Raft logic (its *core*, the field `raft`) sends the join requests. Its `rejoins_as` returns the desired role and
-//! address while the rejoin lasts. The log stores them too, so that the rejoin continues after a restart. Otherwise a node that
-//! restarts as a learner would never be promoted, and the group would lack a voter.
+//! A disk that was rolled back to an older copy keeps its incarnation, but may have lost votes or entries. Its replica is
+//! **quarantined**: it takes no part in Raft (`raft/extensions/quarantine.rs`). It then rejoins in the same way.
 //!
-//! A replica whose disk was rolled back to an older copy rejoins in the same way. It is **quarantined** first: it may have lost votes
-//! or entries, so it counts for no quorum (`raft/extensions/quarantine.rs`).
+//! The replica's Raft logic, its **core** (the field `raft`), sends the join requests. `raft.rejoins_as()` returns the `desired_member`
+//! during a rejoin, and `None` otherwise. The log stores that value too, so that the rejoin continues after a restart. Otherwise a node
+//! that restarts as a learner would never be promoted, and the group would lack a voter.
 //!
-//! A **shard** is the event loop that runs the replica. Its [`Turn`] holds the state that all of its replicas share.
+//! A **shard** is the event loop that runs the replica. The parameter `turn` holds the state that all replicas of a shard share.
+//! `transitions()` holds the application's `Join` and `Leave` calls that wait for a response.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -48,7 +50,7 @@ impl<P, R> Replica<P, R> {
         self.raft.rejoins_as().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
 
-    /// Returns the reason why the replica does not serve during its rejoin.
+    /// Returns the reason why the replica does not serve during its rejoin. A `Withdrawal` is such a reason.
     pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
         if self.raft.is_quarantined() {
             Withdrawal::RolledBack
@@ -71,8 +73,13 @@ impl<P, R> Replica<P, R> {
 
     /// Makes the replica stop serving, and ask to join with the role and address in `desired_member`.
     ///
-    /// It is called after a rollback, and for a newly created or loaded replica whose stored metadata records a rejoin. That record
-    /// stays until the next membership change, even if the rejoin is complete. The call has no effect in that case.
+    /// The function is called in two cases:
+    ///
+    /// - The disk was rolled back.
+    /// - A replica was just created or loaded, and its stored metadata records a rejoin.
+    ///
+    /// The stored record may be left over from a completed rejoin, because only the next membership change erases it. The replica then
+    /// has its desired role and address already, and the call does nothing.
     pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.is_member_as(&desired_member) {
             return;
@@ -90,9 +97,9 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the leader's side of a rejoin: passes a peer's request to join to the core.
     ///
-    /// A leader replaces a peer's incarnation only when the peer repeats its request after a delay. The peer uses that time to check
-    /// that no other process runs with its node id. One check covers all groups, so the delay is skipped if another group on this
-    /// shard has already accepted the new incarnation.
+    /// A leader does not replace a peer's incarnation at the first request. The peer must repeat the request after a delay, in which
+    /// it checks that no other process runs with its node id. One such check covers all groups. The delay is therefore skipped if
+    /// another group on this shard has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -108,7 +115,7 @@ impl<P, R> Replica<P, R> {
             .extend(self.raft.pending_rejoin_incarnation());
     }
 
-    /// Asks to join with the role and address in `desired_member`. A rejoin that is in progress adopts them.
+    /// Asks to join with the role and address in `desired_member`. During a rejoin, they replace the ones that were chosen before.
     pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(desired_member.clone()));
@@ -145,8 +152,8 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` chooses the desired role and address. A rejoin deletes the replica's data, so a replica that may have data
-        // gets `None` until a quorum has confirmed that it is uncounted.
+        // `rejoin_member` chooses the desired role and address, or returns `None` while the deletion is unsafe. If the replica may have
+        // data, the deletion is safe only after a quorum has confirmed that the replica is uncounted.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -190,15 +197,15 @@ impl<P, R> Shard<P, R> {
         self
     }
 
-    /// Returns what the transport needs to check for a *twin*, which is another running process with this node's id. A rejoin must
-    /// not replace a twin (`transport/src/twin.rs`).
+    /// Returns `(address, has_join_caller)` if the outgoing `envelope` asks the group to replace this node's former incarnation.
+    /// Returns `None` for any other message.
     ///
-    /// The result is `(address, has_join_caller)` if the outgoing `envelope` asks to replace this node's former incarnation:
+    /// The former incarnation may still be running in another process, a *twin*, which a rejoin must not replace. The transport
+    /// therefore checks for a twin before the request is sent (`transport/src/twin.rs`):
     ///
-    /// - `address` is the one that the group has recorded for this node. The transport dials it first, and does not send the request
-    ///   if a twin responds.
-    /// - `has_join_caller` is whether the application waits in a `Join` call. A twin that was detected earlier, but does not respond
-    ///   now, may just be restarting. The request is then sent only during such a call.
+    /// - `address` is the one that the group has recorded for this node. The request is dropped if a twin responds there.
+    /// - `has_join_caller` is whether the application waits in a `Join` call. A twin that has responded earlier, but is silent now, may
+    ///   just be restarting. Only an explicit `Join` call may replace such a twin.
     pub(crate) fn address_to_check_for_twin(
         &self,
         envelope: &Envelope,
@@ -210,7 +217,7 @@ impl<P, R> Shard<P, R> {
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
         let has_join_caller =
             replica.has_transition(|transitions| !transitions.join_callers.is_empty());
-        // A rejoining replica is `is_joining` until the group has added it again. Its later requests replace no incarnation.
+        // `is_joining` is true until the group has added the replica again. Later requests, as for a promotion, replace no incarnation.
         let asks_to_replace = replica.raft.rejoins_as().is_some() && replica.raft.is_joining();
         asks_to_replace.then_some((&recorded.address, has_join_caller))
     }

@@ -11,15 +11,18 @@
 //! of the new replica. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining
 //! data.
 //!
-//! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
-//! after a disk was replaced. A new, empty replica then *rejoins* the group after step 4. A replica that may hold the last copy of a
-//! write is first *exported*: the node saves its data to a file.
-//!
-//! An *orphan snapshot* is one that arrived while the group had no replica here. The task that deletes it deletes all of the group's
-//! snapshots, and would include those of a new replica. A rejoin therefore waits for that task too.
-//!
 //! The shard tracks a group in `turn.scheduled_removals` before step 1, in `removing` until step 4, and in `left_groups` afterwards.
 //! `turn` holds the data that all replicas of the shard share, and `turn.out` collects the work that the shard hands to its caller.
+//!
+//! # Before and after a deletion
+//!
+//! A replica that may hold the last copy of a write is *exported* before step 1: the node saves its data to a file.
+//!
+//! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
+//! after a disk was replaced. In that case a *rejoin* follows step 4: a new, empty replica is created, and asks to join the group.
+//!
+//! An *orphan snapshot* is one that arrives while the group has no replica here. The task that deletes an orphan deletes all of the
+//! group's snapshots, so it must not run while a new replica exists. A rejoin therefore also waits until that task has ended.
 
 use std::sync::Arc;
 
@@ -80,7 +83,8 @@ impl PendingRemoval {
 
     /// Whether the log must keep a record of the replica, because it may have taken part in its group.
     ///
-    /// A term or a membership index above zero shows that it has. A quarantined replica may have lost that evidence.
+    /// A term or a membership index above zero shows that the replica has taken part. A quarantined replica may have lost both values,
+    /// so it always gets a record.
     fn needs_record(&self) -> bool {
         let (hard_state, membership) = &self.retained;
         hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_quarantined
@@ -88,9 +92,10 @@ impl PendingRemoval {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Stops the replica as an *outcast*: a replica that was left out when an operator recovered its group from a loss of quorum.
+    /// Stops the replica, because a quorum recovery has left it out. Such a replica is an *outcast*.
     ///
-    /// An outcast may hold the last copy of a write, so it is deleted only after its export.
+    /// In a *quorum recovery*, an operator continues a group that has lost its quorum with only some of its members. An outcast may hold
+    /// the last copy of a write, so it is deleted only after its export.
     pub(super) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();
@@ -147,14 +152,10 @@ impl<P, R> Shard<P, R> {
         match self.removing.get(&group) {
             Some(removing) if removing.has_deletion_failed => None,
             Some(removing) => removing.rejoin.as_ref().map(|_| removing.membership()),
-            None => Some(
-                &self
-                    .orphan_snapshots
-                    .get(&group)?
-                    .delayed_rejoin
-                    .as_ref()?
-                    .membership,
-            ),
+            None => {
+                let orphan_snapshots = self.orphan_snapshots.get(&group)?;
+                Some(&orphan_snapshots.delayed_rejoin.as_ref()?.membership)
+            }
         }
     }
 
@@ -166,19 +167,14 @@ impl<P, R> Shard<P, R> {
                 .rejoin
                 .as_mut()
                 .filter(|_| !removing.has_deletion_failed),
-            None => Some(
-                &mut self
-                    .orphan_snapshots
-                    .get_mut(&group)?
-                    .delayed_rejoin
-                    .as_mut()?
-                    .rejoin,
-            ),
+            None => {
+                let orphan_snapshots = self.orphan_snapshots.get_mut(&group)?;
+                Some(&mut orphan_snapshots.delayed_rejoin.as_mut()?.rejoin)
+            }
         }
     }
 
-    /// Stops a replica that a quorum recovery has left out (an *outcast*). The caller then exports its data to a file, and calls
-    /// [`Self::discard`].
+    /// Stops a replica as an outcast. The caller then exports its data to a file, and calls [`Self::discard`].
     #[doc(hidden)]
     pub fn stop_replica_for_export(&mut self, group: GroupId) {
         self.with_replica(group, Replica::stop_as_outcast);
@@ -196,7 +192,7 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // An exporting replica does not count if it will rejoin afterwards, because a request to join its group must be accepted.
+        // The result is false for an exporting replica that will rejoin. A request to join its group would otherwise be refused.
         let will_rejoin =
             (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
@@ -272,8 +268,8 @@ impl<P, R> Shard<P, R> {
     /// Runs step 1, and queues the write of step 2.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
-        // A queued write of the replica's metadata (its description) is dropped. It would follow the write of step 2 in the same batch,
-        // and make the empty replica a member again.
+        // The replica's *description* is its metadata in the log, such as its membership. A queued write of the description is dropped.
+        // It would follow the write of step 2 in the same batch, and record the deleted replica as a member again.
         self.turn.descriptions.remove(&group);
         // The group no longer counts towards this node's leaderships, and no longer waits for an export.
         self.turn.leader_balance.lock().set(group, None);
@@ -406,16 +402,18 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Responds to a peer that asks for the membership of a group that this node has left. If the recorded membership omits that
-    /// peer, the peer is told that it is no longer a member either. This node may be the only one that the peer can reach.
+    /// Handles a peer's request for the membership of a group that this node has left.
+    ///
+    /// The peer may have been removed too, and this node may be the only one that it can still reach. The peer therefore gets a removal
+    /// notice if the membership in this node's record omits it.
     pub(super) fn respond_after_leaving(&mut self, envelope: &Envelope) {
         let Some((hard_state, membership)) = self.left_groups.get(&envelope.group) else {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
-        // The record of a node that has left normally omits that node. A record that lists it among other members may come from a
-        // cancelled join, and then holds only the members that the caller named.
-        // The group never committed that list, so it does not prove that the peer is no member.
+        // The recorded membership normally omits this node, which has left. If it lists this node and others, it may come from a
+        // cancelled join, and be just the list that the join's caller supplied. The group never committed such a list, so the peer's
+        // absence from it proves nothing.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -427,7 +425,7 @@ impl<P, R> Shard<P, R> {
                 applied: membership.index,
                 history: None, // a history summarizes the sender's log, which is deleted
             });
-            // A quorum recovery raises the term by a large step, so the recorded term tells the peer whether one has happened.
+            // The notice carries the recorded term. A quorum recovery raises the term by a large step, so the peer can detect a recovery.
             self.turn
                 .out
                 .send

@@ -8,8 +8,10 @@
 //! [`Replica::collect_effects`] runs for each dirty replica. It adds the replica's writes to the turn's batch of log writes, and its
 //! other effects to the [`Turn`].
 //!
-//! [`crate::raft::lifecycle`] describes the **phases** of a replica, from joining to removal. A replica may have data that its group
-//! lacks. That data is **exported** (saved to a file) before it is deleted or overwritten.
+//! A replica passes through **phases**, from joining to removal, which determine what it may do ([`crate::raft::lifecycle`]).
+//!
+//! A replica may have data that its group lacks, for example after an operator has continued the group without it. That data is
+//! **exported** (saved to a file) before it is deleted or overwritten.
 
 use super::cache_budget::CacheUsage;
 use super::durability::PolledWrite;
@@ -43,11 +45,12 @@ pub(super) struct Replica<P, R> {
     pub(super) raft: Group,
     /// Proposals whose log index is not known yet, in the order of their request numbers.
     pub(super) proposals: SmallQueue<Proposal<P>>,
-    /// Proposals that are delayed so that this group does not slow down the others. Such delaying is called [`super::pacing`].
+    /// Proposals that *pacing* holds back, so that this group's log writes do not slow down the other groups ([`super::pacing`]).
     pub(super) held_proposals: Option<Box<HeldProposals>>,
     /// Pacing is switched off until this tick, so no proposal is delayed before it.
     pub(super) pacing_resumes_at: u64,
-    /// A log write that is not durable yet, and for which the replica polls instead of being notified ([`super::durability`]).
+    /// A log write that is not durable yet, and whose completion the replica polls for ([`super::durability`]). The completion of any
+    /// other write is reported to the replica.
     pub(super) polled_write: Option<PolledWrite>,
     /// Open read index requests, each with the reads that wait for it.
     pub(super) read_requests: SmallQueue<ReadRequest<R>>,
@@ -79,7 +82,7 @@ pub(super) struct Replica<P, R> {
     pub(super) is_dirty: bool,
     /// The recent load, by which the shard chooses a group to move to another shard.
     pub(super) load: RecentLoad,
-    /// The tick in which this replica next asks its leader for the leadership ([`super::leader_transfers`]), or 0 if it does not.
+    /// The tick in which this replica next asks for the leadership ([`super::leader_transfers`]), or 0 if no request is planned.
     pub(super) leadership_request_tick: u64,
     /// Whether the replica is a witness: a voter without payloads or state.
     pub(super) is_witness: bool,
@@ -90,7 +93,7 @@ pub(super) struct Replica<P, R> {
 impl<P, R> Replica<P, R> {
     /// Creates the replica around its core. `newest` is the newest snapshot on the disk.
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // This lets the core ask for an export before a leader overwrites its data (see `exports.rs`).
+        // This lets the core ask for an export before a leader overwrites the replica's data (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -123,8 +126,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's main phase, which determines what it may do. A replica can be in several phases at once. The main one is the
-    /// first that `phases` returns, or `Member` if there is none.
+    /// The replica's main phase. A replica can be in several phases at once, and the main one is the first that `phases` returns.
+    /// A replica in no special phase is a `Member`.
     pub(super) fn phase(&self) -> Phase {
         self.phases().next().unwrap_or(Phase::Member)
     }
@@ -174,7 +177,7 @@ impl<P, R> Replica<P, R> {
 
     /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
-        // First bring the core up to date: the ticks that it has skipped while idle, the time, the disk space, and the silent peers.
+        // The core is first told of the ticks that it has skipped while idle, the time, the disk space, and the nodes that seem down.
         self.pass_skipped_ticks(turn.ticks);
         self.raft.set_time(turn.now);
         self.raft.set_log_space(turn.log_space_for(self.group));
@@ -289,7 +292,7 @@ impl<P, R> Replica<P, R> {
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, 0);
         self.cache_usage = CacheUsage::default();
-        let waits_for_budget = false;
+        let waits_for_budget = false; // the replica needs no more room in the apply stage
         (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, waits_for_budget);
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
     }
@@ -314,7 +317,7 @@ impl<P, R> Replica<P, R> {
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
         // The caller of each membership change gets the response "unknown outcome", which `AppendedChange::into_response` builds.
-        // A change that has no log index yet (`proposed`) is converted to that type first. The response does not use its term.
+        // The `proposed` changes are not appended yet, so they are converted with the placeholder `Term::ZERO`. The response ignores it.
         let proposed = proposed
             .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();
@@ -358,8 +361,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // A replica's log can conflict with a peer's, for example after the group was bootstrapped twice. Such a replica may be deleted
-        // only if no command in its log holds client data, which this call checks. Without a conflict, the call does nothing.
+        // This call acts only if the log conflicts with a peer's, for example after the group was bootstrapped twice. It then searches
+        // the log for commands with client data, because the replica may be deleted only if it has none.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -423,7 +426,7 @@ impl<P, R> Replica<P, R> {
             self.delete_or_keep_for_export(turn, *membership);
         }
         // The next three calls do nothing for a healthy member.
-        self.advance_rejoin(turn); // acts after the disk was wiped or rolled back
+        self.advance_rejoin(turn); // acts after the disk was wiped or rolled back, so that the replica joins its group again
         self.handle_conflict_or_waiting_leave(turn); // acts if the log conflicts with a peer's, or a `Leave` call waits for an export
         self.maybe_export_unverified_replica(turn); // acts if the replica is too far behind to verify its log against the group's
         self.respond_to_join_callers(turn, effects.join_refused.take());

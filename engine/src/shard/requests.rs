@@ -8,9 +8,12 @@
 //!
 //! A proposal waits here only until the leader has assigned its log index. The worker that applies the entry then gets the waiter.
 //!
-//! A [`Turn`] is the context of one iteration of the event loop (the [`Shard`]), and collects the responses in `out`. `out.refused`
-//! takes all failed proposals, including those with an unknown outcome. `mark_dirty` makes the shard visit a replica at the end of
-//! the turn, to collect the core's output.
+//! A [`Shard`] is the event loop that runs the replicas, and a [`Turn`] is one iteration of it. `mark_dirty` makes the shard collect a
+//! core's output at the end of the turn. The responses of a turn are collected in `turn.out`:
+//!
+//! - `refused` has the failed proposals, including those with an unknown outcome.
+//! - `reads` has the results of reads.
+//! - `answers` has the results of administrative requests, such as membership changes.
 //!
 //! A **witness** is a voter without data. It refuses all client requests, and its error names the members that have the data.
 
@@ -141,7 +144,8 @@ impl<P, R> Replica<P, R> {
     /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         self.fail_proposals(turn, cutoff_tick);
-        // `transitions` holds the membership changes that wait for the leader's decision, and those that it has appended.
+        // A membership change waits in `transitions`: in `proposed_changes` until the leader has appended it, and then in a second list,
+        // from which `take_changes` takes it.
         while let Some(transitions) = &mut self.transitions
             && let Some(entry) = (transitions.proposed_changes.first_entry())
                 .filter(|entry| entry.get().requested_at <= cutoff_tick)
@@ -207,7 +211,7 @@ impl<P, R> Replica<P, R> {
 
     /// Whether the state machine has failed for this group, or has lost the group's data and no other member can send it.
     fn lacks_usable_state(&self) -> bool {
-        // A joining replica also needs a snapshot, but only because it still waits for its first state.
+        // A joining replica needs a snapshot too, but it has lost nothing: it has not received the group's data yet.
         let needs_repair = self.raft.log().needs_snapshot() && !self.raft.is_joining();
         self.failure().is_some() || (needs_repair && !self.has_other_data_voter())
     }
@@ -322,8 +326,10 @@ impl<P, R> Replica<P, R> {
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
-                    // `completed` is usually `None`, because the change now waits for its entry. Otherwise it is a change that cannot
-                    // wait: an earlier one at the same index, or `appended` itself if the replica is already past that entry.
+                    // The change normally waits until its entry is applied, and `completed` is `None`. In two cases, `completed` is a
+                    // change whose caller gets its response at once:
+                    // - An earlier change was waiting at the same index, and `appended` replaces it.
+                    // - The leader's decision arrives so late that the replica is past the entry. `completed` is then `appended` itself.
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers
@@ -386,7 +392,7 @@ impl<P, R> Shard<P, R> {
         let Self { groups, turn, .. } = self;
         let timeout_ticks = u64::from(turn.config.forward_ticks);
         let cutoff_tick = turn.ticks.saturating_sub(timeout_ticks);
-        // A replica with a pending request receives every tick, so the other replicas need no visit.
+        // Idle replicas skip ticks, but a replica with a pending request never does. The groups of this tick thus cover all requests.
         for group in turn.tick_scheduler.groups_to_tick(turn.ticks) {
             if let Some(replica) = groups.get_mut(&group) {
                 replica.expire_requests(turn, cutoff_tick);

@@ -45,8 +45,8 @@ use crate::snapshot::{Ends, Receiver};
 use crate::stream::{Reader, Stream};
 use sends::Sends;
 
-/// The number of connection slots, as a multiple of the limit on partial files. It is above 1 because a sender that finds no room for
-/// its file also needs a connection, to learn that the receiver is busy.
+/// The limit on incoming connections, as a multiple of the limit on partial files. The factor is above 1 because a sender that finds
+/// no room for its file also needs a connection, to learn that the receiver is busy.
 const CONNECTIONS_PER_PARTIAL: usize = 4;
 
 /// The outgoing and incoming snapshot transfers of a node.

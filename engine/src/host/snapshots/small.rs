@@ -21,8 +21,8 @@ use crate::state_machine::StateMachine;
 
 /// The maximum number of small groups whose snapshot work runs at once.
 const MAX_THREADS: usize = 64;
-/// The number of joining groups that is subtracted before the batch size is computed. With so few joins, the disk is mostly idle, and
-/// batching would only delay the restores.
+/// The number of joining groups that do not count towards the batch size. With so few joins, the disk is mostly idle, and batching
+/// would only delay the restores.
 const UNBATCHED_JOINS: usize = 8;
 /// The longest time that a restore waits for its batch to fill.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,6 +67,7 @@ impl<M: StateMachine> Inner<M> {
     /// Takes queued work until the host stops. Passes a large group's work to the regular snapshot threads, and calls `start` with
     /// a small group's work. The restores of joining groups are started in batches.
     fn dispatch_by_size(&self, start: &mut dyn FnMut(SnapshotWork)) {
+        // New work arrives in `unclassified`. The regular snapshot threads take their work from `large`.
         let SnapshotQueues {
             unclassified,
             large,

@@ -5,14 +5,14 @@
 //! that return with their old data may form a second group. A recovery therefore runs only at an operator's request, on the
 //! survivor with the most complete log:
 //!
-//! 1. The replica campaigns in a term that no lost member can have reached ([`TERM_LEAP`]). It needs the votes of all survivors,
-//!    which proves that none has a more complete log. A pre-vote comes first, so a recovery that cannot succeed changes no term.
+//! 1. The replica campaigns in a term that no lost member can have reached ([`TERM_LEAP`]). It needs the votes of all survivors.
+//!    These votes prove that no survivor has a more complete log. A pre-vote comes first, so that a hopeless recovery changes no term.
 //! 2. The replica leads without a quorum, and commits an entry when all survivors have it. It sends only to survivors, accepts no
 //!    proposals, and can confirm no reads.
 //! 3. It removes the lost members one at a time, with ordinary configuration changes. Each survivor thus reaches the same
 //!    membership through the log, and a lagging one catches up as usual.
 //! 4. The normal rules apply again as soon as the survivors are a quorum of the shrinking membership. That quorum commits the
-//!    remaining removals.
+//!    remaining removals. For example, two survivors of five voters are a quorum after two removals, and the third is a normal one.
 //!
 //! The recovery keeps every entry that a survivor knows to be committed. The leader's log is at least as up to date as each
 //! survivor's log, so it has those entries by Raft's usual argument (Raft §5.4.1, §5.4.3).
@@ -125,7 +125,8 @@ impl Group {
         //   That election may already be running, and its winner could overwrite the entries that this recovery commits.
         // - All voters are survivors.
         //
-        // `halves` are the old and the new voters of a joint configuration. One half is empty in a simple configuration.
+        // `halves` are the new and the old voters of a joint configuration. The old half is empty in a simple configuration.
+        // `joint_vote` counts an imagined election, in which exactly the other survivors vote yes.
         let halves = self.configuration.halves();
         let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
         let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
@@ -139,8 +140,8 @@ impl Group {
         if role == Some(MemberRole::Witness) {
             return Err(RecoveryRefusal::NoData);
         }
-        // A replica lacks the state while it joins, while it cannot apply entries, and after its disk was wiped. After a wipe, the id of
-        // the node's data directory (its incarnation) differs from the one that the group has recorded.
+        // A replica lacks the state while it joins, while it cannot apply entries, and after its disk was wiped. A wipe shows in the id
+        // of the node's data directory (its incarnation), which then differs from the one that the group has recorded.
         if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
@@ -162,8 +163,9 @@ impl Group {
         Ok(())
     }
 
-    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it. This method does not get the `RecoveryBasis`
-    /// that the operator has confirmed, so the caller must have checked that it is still current.
+    /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it.
+    ///
+    /// The caller must already have checked the operator's `RecoveryBasis`. This method repeats only the other checks.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.recovery_basis()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
@@ -213,13 +215,15 @@ impl Group {
 
     /// Enters the recovery's term and requests the votes, after all survivors have granted the pre-vote.
     ///
-    /// This replica's own vote is counted later, when it is durable. The term advances only after the pre-vote. Otherwise:
+    /// This replica's own vote is counted later, when it is durable.
     ///
-    /// 1. A recovery on replica A fails, and A keeps the high term.
-    /// 2. A second recovery, on replica B, excludes A.
-    /// 3. A returns, and other excluded members elect it. Two groups now exist.
-    /// 4. The two groups meet. The one whose term shows more recoveries (`recovery_count`) would normally continue. Here both terms
-    ///    show one recovery, so both groups stop serving.
+    /// The pre-vote keeps a failed recovery from raising the term. That matters when two diverged copies of a group meet, because
+    /// only the copy whose term shows more recoveries (`recovery_count`) continues. Without the pre-vote:
+    ///
+    /// 1. A recovery on replica A fails, but A keeps the high term.
+    /// 2. A second recovery, on replica B, succeeds and excludes A.
+    /// 3. A returns, and other excluded members elect it. Two copies of the group now exist.
+    /// 4. The copies meet. Both terms show one recovery, so neither copy prevails, and both stop serving.
     fn enter_recovery_term(&mut self, survivors: BTreeSet<NodeId>) {
         self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
@@ -231,8 +235,8 @@ impl Group {
 
     /// Sends the pre-vote or the vote request to all survivors.
     ///
-    /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. Survivors that have already
-    /// voted get it too, because each granted vote resets their election timers and so keeps them from campaigning.
+    /// The request is flagged as a leadership transfer, so a survivor responds even if it has a leader. A survivor that has already
+    /// voted gets the request too. Granting the vote again resets its election timer, which keeps it from campaigning.
     fn request_survivor_votes(&mut self) {
         let request = self.vote_request(/* transfer */ true);
         let (term, rpc) = match self.role {
@@ -334,17 +338,17 @@ impl Group {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // A new leader sends its peers a *term mark*, a random number by which they detect diverged logs (`history.rs`). The lost
-        // members must not receive it, because they would take the recovery for such a divergence. The mark is therefore created
-        // only after they are removed from `peers`.
+        // This call sends all `peers` a *term mark*, a random number by which replicas detect diverged logs (`history.rs`). A lost member
+        // that received the mark would mistake the recovery for a divergence. The call therefore comes after `peers` is reduced.
         self.create_term_mark();
     }
 
     /// Whether this recovery's leader waits for a former leader's read lease to end. It neither commits nor transfers meanwhile.
     ///
-    /// In a normal election, the voters refuse to vote during a lease, but a recovery overrides that. The lost members have no
-    /// quorum to renew a lease, so the last one ends within an election timeout. The leader waits for one more tick, because its
-    /// first tick may come immediately.
+    /// A normal leader needs no such wait, because voters refuse to vote during a lease. In a recovery, they vote anyway.
+    ///
+    /// The lost members have no quorum to renew a lease, so any lease ends within one election timeout. The wait is one tick longer
+    /// than that, because the leader's first tick may come immediately after its election.
     pub(in crate::raft) fn awaits_lease_end(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -356,16 +360,22 @@ impl Group {
             && is_within_first_timeout
     }
 
-    /// Returns the last index that the survivors may commit although they are no quorum, or `None` if they are a quorum already.
+    /// Returns the last index that the survivors may commit without being a quorum, or `None` if they are a quorum already.
     ///
-    /// One of the recovery's configuration changes makes the survivors a quorum. Until that change is appended, the limit is the end of
-    /// the log. Afterwards the limit is that change's index, so later entries need a normal quorum. Without this limit:
+    /// One of the recovery's configuration changes, called Q here, makes the survivors a quorum. The limit depends on Q:
+    ///
+    /// | Q is | Limit |
+    /// |---|---|
+    /// | Not in the log yet | The end of the log |
+    /// | In the log, but not applied | The index of Q, so that later entries need a normal quorum |
+    /// | Applied | `None` |
+    /// | Possibly among the stored entries, which are not scanned yet after a restart | The commit index, so nothing new commits |
+    ///
+    /// Without the limit:
     ///
     /// 1. The leader removes the last lost member, and is the only one to apply that change.
     /// 2. The leader crashes.
-    /// 3. The other survivors elect a leader, which appends another entry at that index.
-    ///
-    /// After a restart, the stored entries must first be scanned for configuration changes. Nothing new is committed meanwhile.
+    /// 3. The other survivors elect a leader, which appends another entry at the index of that change.
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
