@@ -3,7 +3,7 @@
 //! The log is a sequence of *segment* files, which hold *batches* with consecutive sequence numbers. A batch has a header, *items*
 //! that describe its changes to groups, and *blocks* of Raft entries. A *walk* reads the segments in order. After each corrupt region,
 //! it resumes at the next valid header. `Walk::new` first collects all valid headers, and `Walk::run` then examines one batch or
-//! corrupt region in each `step`.
+//! corrupt region in each `step`. The module [`loss`] determines how far a corrupt region extends.
 //!
 //! The result is the input of a *repair*, which an operator runs. A repair records each region as a *hole*, a part of the log that
 //! recovery skips from then on ([`crate::repair_file`]).
@@ -21,6 +21,8 @@
 //! A crash may leave the last batches *torn* (partly written), which is not corruption. The header field `synced_through` tells the two
 //! cases apart: it names the newest batch that was durable when the header was written. For example, if its highest value in any header
 //! is 12, an unreadable batch 11 is corrupt, but an unreadable batch 13 is just the end of the log.
+
+mod loss;
 
 use std::collections::BTreeMap;
 
@@ -232,101 +234,6 @@ impl<'a> Walk<'a> {
         };
         self.findings.regions.push(DamagedRegion { hole, damage });
         Ok(Some(end_offset))
-    }
-
-    /// Returns the loss that starts at `offset`, and the offset at which it ends. Returns `None` if nothing is lost
-    /// here and the log continues in the next segment. `damage` says why the expected batch could not be read at `offset`.
-    ///
-    /// The loss depends on the position of `next_header`, the next valid header:
-    ///
-    /// | Position | Loss |
-    /// |---|---|
-    /// | There is none | The rest of this segment |
-    /// | Later in this segment | The bytes up to that header |
-    /// | At `offset` | That header's batch, or only its corrupt blocks |
-    /// | In a later segment | The rest of this segment, or nothing if the segment just ends at `offset` |
-    fn determine_loss(
-        &self,
-        reader: &SegmentReader,
-        offset: u64,
-        damage: &Damage,
-        next_header: Option<FoundHeader>,
-    ) -> Result<Option<(Loss, u64)>, Error> {
-        let segment = reader.generation.segment;
-        let length = reader.len();
-        let Some(FoundHeader {
-            segment: header_segment,
-            offset: header_offset,
-            header,
-        }) = next_header
-        else {
-            // All remaining batches up to `durable_through` are lost. No header follows that could show that they were durable, so
-            // `durable_through` comes from an earlier repair.
-            let first_sequence = self.last_sequence.map_or(1, |last| last + 1);
-            let loss = Loss::Bytes {
-                end: length,
-                first_sequence,
-                next_sequence: self.durable_through + 1,
-            };
-            return Ok(Some((loss, length)));
-        };
-        // `first_sequence` is the batch that should start at `offset`. At the start of the log, the header's own batch stands in for it.
-        let first_sequence = self.last_sequence.map_or(header.sequence, |last| last + 1);
-        let is_in_sequence = header.sequence == first_sequence;
-        // The result if all bytes up to offset `end` are lost, and with them the batches `first_sequence..next_sequence`.
-        let lost_bytes = |end, next_sequence| {
-            let loss = Loss::Bytes {
-                end,
-                first_sequence,
-                next_sequence,
-            };
-            Ok(Some((loss, end)))
-        };
-        if header_segment == segment {
-            if header_offset != offset {
-                // All bytes up to the next valid header are lost.
-                return lost_bytes(header_offset, header.sequence);
-            }
-            if !is_in_sequence {
-                // The header skips sequence numbers, but no corrupt bytes precede it that could have held those batches.
-                return Err(Error::Corrupt {
-                    segment,
-                    offset,
-                    groups: damage.groups.clone(),
-                });
-            }
-            let batch_end = (offset + header.padded_bytes()).min(length);
-            if damage.blocks.is_empty() {
-                // The header is valid and no block is reported as corrupt, so the items are corrupt. The whole batch is lost.
-                return lost_bytes(batch_end, first_sequence + 1);
-            }
-            // Only some blocks of entries in this batch are lost, including those that an earlier repair has recorded.
-            let mut offsets = damage.blocks.clone();
-            if let Some(Loss::Blocks {
-                offsets: known_offsets,
-            }) = self.earlier_repairs.loss_at(segment, offset)
-            {
-                offsets.extend(known_offsets);
-            }
-            return Ok(Some((Loss::Blocks { offsets }, batch_end)));
-        }
-        // The next valid header is in a later segment. If the last batch so far is 10, the cases are:
-        // - The next segment starts with batch 11: nothing is missing.
-        // - The next segment starts with batch 13: batches 11 and 12 can only have been in the rest of this segment.
-        // - The next segment has a corrupt start: any missing batches are attributed to that later region.
-        let header_starts_next_segment = header_segment == segment.next() && header_offset == 0;
-        let were_missing_batches_here = header_starts_next_segment && !is_in_sequence;
-        if offset > 0 && !were_missing_batches_here {
-            return Ok(None); // the segment ends normally
-        }
-        // The rest of this segment is lost. At offset 0, this holds in all three cases, because the segment has no readable batch.
-        // In the first and the third case, the hole's range of batches is empty.
-        let next_sequence = if header_starts_next_segment {
-            header.sequence
-        } else {
-            first_sequence
-        };
-        lost_bytes(length, next_sequence)
     }
 }
 

@@ -21,7 +21,7 @@
 //! |---|---|
 //! | `format`, `disk` | The bytes of a segment, and the assumptions about the disk |
 //! | `state`, `writer` | Appends and reads, and group commit |
-//! | `recover`, `index_file` | Recovery after a crash, and the index files that it reads instead of full segments |
+//! | `open`, `recover`, `index_file` | Startup, recovery after a crash, and the index files that it reads instead of full segments |
 //! | `compact`, `reserve`, `background` | Freeing old segments, the pool of files for new ones, and the thread for both |
 //! | `directory` | The directory's lock and identity |
 //! | `inspect`, `dump` | Reading the log of a stopped node |
@@ -62,6 +62,7 @@ mod index_file;
 mod inspect;
 mod map;
 mod metrics;
+mod open;
 mod open_segments;
 mod options;
 mod pack;
@@ -85,9 +86,8 @@ mod waiting;
 mod writer;
 mod zeroing;
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
 use multiraft_engine::block::Block;
@@ -124,13 +124,7 @@ pub use space::LogSpace;
 pub use writer::Writer;
 
 use background::Background;
-use directory::{DirectoryLock, IncarnationOrigin};
-use handoff::Handoff;
-use index_file::{Ending, IndexFile};
-use recover::{IndexFileUse, IndexedSegment, Scan, Scanner};
-use reserve::{ExistingFiles, Prepared, Reserve, Reuse};
-use segment::Segment;
-use state::State;
+use directory::DirectoryLock;
 use waiting::Fenced;
 use writer::Shared;
 
@@ -150,133 +144,6 @@ pub struct LogDb {
 }
 
 impl LogDb {
-    /// Opens or creates the log in a directory, and recovers it. Starts the writer thread and the thread for background work.
-    ///
-    /// # Errors
-    /// Each variant of [`Error`] describes its cause or remedy. After [`Error::Corrupt`], the directory is unchanged.
-    pub fn open(options: Options) -> Result<Arc<Self>, Error> {
-        let disk = FsDisk::new(&options.dir, Access::ReadWrite).with_writes(options.writes);
-        let disk = Arc::new(disk);
-        Self::open_with(disk, options)
-    }
-
-    /// Opens the log as [`LogDb::open`] does, but keeps the segments on `disk`. The lock and identity files stay in
-    /// `options.dir`.
-    ///
-    /// # Errors
-    /// As [`LogDb::open`].
-    pub fn open_with(disk: Arc<dyn Disk>, options: Options) -> Result<Arc<Self>, Error> {
-        options.validate()?;
-        let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
-        let (dir, identity) = (options.dir.clone(), options.identity);
-        // The incarnation is a random id by which peers recognize this directory. If the directory has a stored id but its log is
-        // empty, the log may have lost votes that were cast under that id. The directory then gets a new id.
-        let incarnation_if_empty = |incarnation| match origin {
-            IncarnationOrigin::Generated => Ok(incarnation),
-            IncarnationOrigin::Stored => directory::renew(&dir, identity),
-        };
-        let (mut log, writer) = Self::recover(disk, incarnation, incarnation_if_empty, options)?;
-        let lock = Arc::new(lock);
-        log.shared
-            .state
-            .lock()
-            .table
-            .set_dir_lock(Arc::<DirectoryLock>::clone(&lock));
-        *log.lock.lock() = Some(lock);
-        let shared = Arc::clone(&log.shared);
-        let writer = Arc::new(Mutex::new(writer));
-        log.writer = Some(Arc::clone(&writer));
-        let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
-            let thread = std::thread::Builder::new().name(name.to_owned());
-            thread.spawn(work).map_err(Error::io("starting a thread"))
-        };
-        let writer_thread = {
-            let shared = Arc::clone(&shared);
-            spawn("log-writer", Box::new(move || shared.state.run(&writer)))?
-        };
-        log.threads.lock().push(writer_thread);
-        let background_thread = {
-            let background = Arc::clone(&log.background);
-            spawn("log-background", Box::new(move || background.lock().run()))?
-        };
-        log.threads.lock().push(background_thread);
-        let unverified = std::mem::take(&mut log.unverified);
-        if !unverified.is_empty() {
-            let work = Box::new(move || scrub::run(&shared, &unverified));
-            log.threads.lock().push(spawn("log-scrub", work)?);
-        }
-        Ok(Arc::new(log))
-    }
-
-    /// Recovers a log without a lock file, an identity file or threads. The caller drives the returned [`Writer`], as a simulator
-    /// does. `incarnation` is the value for [`LogDb::incarnation`]. `options.dir` is not used.
-    ///
-    /// # Errors
-    /// As [`LogDb::open`].
-    pub fn open_on(
-        disk: Arc<dyn Disk>,
-        incarnation: u64,
-        options: Options,
-    ) -> Result<(Arc<Self>, Writer), Error> {
-        let (log, writer) = Self::recover(disk, incarnation, Ok, options)?;
-        Ok((Arc::new(log), writer))
-    }
-
-    /// Recovers the log on `disk`. `incarnation` is the directory's random id. An empty log uses `incarnation_if_empty(incarnation)`.
-    fn recover(
-        disk: Arc<dyn Disk>,
-        incarnation: u64,
-        incarnation_if_empty: impl FnOnce(u64) -> Result<u64, Error>,
-        mut options: Options,
-    ) -> Result<(Self, Writer), Error> {
-        options.validate()?;
-        if let Ok(volume) = disk.volume() {
-            options.fit_to(volume); // a small volume gets smaller segments
-        }
-        let scanner = Scanner {
-            disk: &*disk,
-            incarnation,
-            access: Access::ReadWrite,
-            index_files: IndexFileUse::Used,
-        };
-        let scan = scanner.scan()?;
-        // A log that an operator has repaired does not count as empty, even if it has no batch.
-        let is_empty = scan.last_sequence == 0 && scan.repairs.list.is_empty();
-        let incarnation = if is_empty {
-            incarnation_if_empty(incarnation)?
-        } else {
-            incarnation
-        };
-        let Recovered {
-            state,
-            reserve,
-            index_file,
-            unverified,
-        } = make_writable(scan, disk, incarnation, &options)?;
-        let durable = state.durable;
-        let shared = Arc::new(Shared {
-            state: Handoff::new(state, durable),
-            observer: Mutex::new(None),
-            reserve,
-            options,
-            incarnation,
-            metrics: Metrics::default(),
-            entries: Counter::default(),
-            large_batch_micros: Counter::default(),
-            is_behind: AtomicBool::new(false),
-        });
-        shared.reserve.refresh_space();
-        let log = Self {
-            shared: Arc::clone(&shared),
-            writer: None,
-            background: Arc::new(Mutex::new(Background::new(Arc::clone(&shared)))),
-            threads: Mutex::new(Vec::new()),
-            lock: Mutex::new(None),
-            unverified,
-        };
-        Ok((log, Writer::new(shared, index_file)))
-    }
-
     /// Appends `writes`, and waits until they and all earlier appends are durable. A group may occur at most once in `writes`.
     ///
     /// Concurrent callers share one disk write. A caller that finds the writer idle performs that write itself, which saves two
@@ -386,179 +253,6 @@ impl Drop for LogDb {
     fn drop(&mut self) {
         self.close();
     }
-}
-
-/// The parts of a recovered log that is ready for writes.
-struct Recovered {
-    state: State,
-    /// The pool of files for future segments.
-    reserve: Reserve,
-    /// The index file of the active segment, so far only in memory. It may be `None` in a repaired log, whose scan builds none.
-    index_file: Option<IndexFile>,
-    /// The segments whose blocks have not been verified since the crash.
-    unverified: Vec<SegmentId>,
-}
-
-/// Prepares a scanned directory for writes. `scan.table` lists the segments that the log needs, and the last one is the active one.
-///
-/// 1. Deletes leftover files, and finds the spares.
-/// 2. Zeroes the torn tail of the active segment, and reopens that segment for writes. A new log gets its first segment instead.
-/// 3. Schedules the missing index files, and lists the segments that still need verification.
-/// 4. Passes the segments that the log no longer needs to the pool of files.
-fn make_writable(
-    mut scan: Scan,
-    disk: Arc<dyn Disk>,
-    incarnation: u64,
-    options: &Options,
-) -> Result<Recovered, Error> {
-    let spares = clean_up_and_find_spares(&disk, options)?;
-    // The segments that the log no longer needs, with their lengths. The length decides whether a file can be reused as a spare.
-    let mut dead = Vec::new();
-    for id in scan.dead {
-        let file = disk.open(&id.file_name()).and_then(|file| file.len());
-        dead.push((id, file.map_err(Error::io("opening a segment"))?));
-    }
-    scan.table.set_disk(Arc::clone(&disk));
-    let active = scan.table.iter().last();
-    let is_new_log = active.is_none();
-    let is_active_empty = active.is_none_or(|active| active.batches() == 0);
-    let next_id = active.map_or(scan.oldest, |active| active.id.next());
-    let mut existing = ExistingFiles {
-        spares,
-        prepared: None,
-        indexed: prune_index_files(&scan.indexed_segments, &*disk)?,
-    };
-    // Deletes the record of earlier repairs, if they are all obsolete.
-    scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
-    if let Some(active) = active {
-        // Only a crash can leave a torn tail.
-        if !scan.is_clean_shutdown {
-            let file = scan.table.active_file();
-            recover::zero_range(file.as_ref(), active.end, active.file_bytes)?;
-        }
-        let file = disk.open_durable(&active.id.file_name());
-        let file = file.map_err(Error::io("opening a segment"))?;
-        scan.table.reopen_active(file);
-        existing.prepared = reopen_prepared(&scan.empty, &disk)?;
-        // The sync makes the file names of an earlier process durable before this one relies on them. It also makes the deletion
-        // of the active segment's index file durable before that segment is written.
-        disk.sync_dir()
-            .map_err(Error::io("syncing the log directory"))?;
-    }
-    let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
-    // `indexed_segments` has an element for each segment, and the active one comes last. `is_on_disk` is true if recovery has read the
-    // segment's index file instead of the segment, whose blocks are therefore unverified.
-    //
-    // After a crash, the active segment has an index file only in this case:
-    // 1. The segment became full, and its index file was written.
-    // 2. The node crashed before the next segment had a valid batch.
-    // 3. Recovery has made the full segment active again.
-    let active_indexed = scan.indexed_segments.pop();
-    let is_active_unverified = active_indexed
-        .as_ref()
-        .is_some_and(|indexed| indexed.is_on_disk)
-        && !scan.is_clean_shutdown;
-    let index_file = active_indexed.map(|indexed| indexed.index_file);
-    let index_file = index_file.or(is_active_empty.then(IndexFile::default));
-    if is_new_log {
-        let first = reserve
-            .take_next(0)
-            .map_err(Error::io("creating a segment"))?;
-        let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
-        scan.table.push(segment);
-    }
-    // A sealed segment without an index file on disk gets one. After a crash, each other sealed segment is verified in the background.
-    let mut unverified = Vec::new();
-    for sealed in scan.indexed_segments {
-        let file_bytes = scan.table.file_bytes(sealed.segment);
-        match (sealed.is_on_disk, file_bytes) {
-            (false, Some(bytes)) => {
-                reserve.queue_index_file(sealed.segment, bytes, sealed.index_file, Ending::Sealed);
-            }
-            (true, _) if !scan.is_clean_shutdown => unverified.push(sealed.segment),
-            _ => {}
-        }
-    }
-    if is_active_unverified {
-        unverified.extend(scan.table.iter().last().map(|active| active.id));
-    }
-    for (id, bytes) in dead {
-        reserve.retire(id, bytes, Reuse::Allowed);
-    }
-    let mut state = State::new(scan.index, scan.table, scan.last_sequence, scan.oldest);
-    // Only a later batch header proves that a batch was durable. If the last batch lacks that proof, an empty batch must follow it.
-    state.is_tail_unproven = scan.is_tail_unproven;
-    Ok(Recovered {
-        state,
-        reserve,
-        index_file,
-        unverified,
-    })
-}
-
-/// Deletes the active segment's index file, and each index file that recovery did not use. Returns the segments that keep theirs.
-/// Error texts call an index file an *outline*.
-fn prune_index_files(
-    segments: &[IndexedSegment],
-    disk: &dyn Disk,
-) -> Result<BTreeSet<SegmentId>, Error> {
-    // The last of `segments` is the active one.
-    let sealed = segments.iter().rev().skip(1);
-    let kept: BTreeSet<_> = sealed.filter(|s| s.is_on_disk).map(|s| s.segment).collect();
-    let names = disk.list().map_err(Error::io("listing segments"))?;
-    for name in names {
-        if index_file::segment_of(&name).is_some_and(|id| !kept.contains(&id)) {
-            disk.remove(&name)
-                .map_err(Error::io("removing an outline"))?;
-        }
-    }
-    Ok(kept)
-}
-
-/// Deletes partly created files, and returns the names of the usable spares, which are preallocated files for future segments.
-fn clean_up_and_find_spares(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
-    let names = disk.list().map_err(Error::io("listing segments"))?;
-    for name in names.iter().filter(|name| reserve::is_half_made(name)) {
-        disk.remove(name)
-            .map_err(Error::io("removing a half-made segment"))?;
-    }
-    let spares = names
-        .into_iter()
-        .filter(|n| reserve::spare_number(n).is_some());
-    usable_spares(spares.collect(), disk, options)
-}
-
-/// Reopens the next segment, if an earlier process has prepared one. Zeroes its first page, the only one that can hold the header
-/// of a torn batch.
-fn reopen_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Prepared>, Error> {
-    let Some(id) = empty.first().copied() else {
-        return Ok(None);
-    };
-    let file = disk
-        .open_durable(&id.file_name())
-        .map_err(Error::io("opening a segment"))?;
-    let bytes = file.len().map_err(Error::io("opening a segment"))?;
-    recover::zero_range(file.as_ref(), 0, PAGE_BYTES.min(bytes))?;
-    Ok(Some(Prepared::new(id, file, bytes)))
-}
-
-/// Returns up to `max_spares` spare files of the configured segment size, and deletes the others.
-fn usable_spares(
-    spares: Vec<String>,
-    disk: &Arc<dyn Disk>,
-    options: &Options,
-) -> Result<Vec<String>, Error> {
-    let mut usable = Vec::new();
-    for name in spares {
-        let length = disk.open(&name).and_then(|file| file.len());
-        let fits = length.map_err(Error::io("opening a spare"))? == options.segment_bytes;
-        if fits && usable.len() < options.max_spares as usize {
-            usable.push(name);
-        } else {
-            disk.remove(&name).map_err(Error::io("removing a spare"))?;
-        }
-    }
-    Ok(usable)
 }
 
 impl Log for LogDb {

@@ -1,0 +1,214 @@
+//! The moving of live records out of the *victim*, which is the oldest segment that the log still needs.
+//!
+//! A record is *live* until a later one supersedes it, and is *moved* by appending it again. Entries are moved in *blocks*, which are the
+//! runs of one group's entries that were stored together. Each *turn* (one step of the compactor) plans a bounded number of moves under the
+//! log's lock, reads their blocks without that lock, and then queues them for the next batch.
+//!
+//! - **A move changes no group's data.** A group's *small state* (hard state, metadata and last compacted entry) is moved as one
+//!   *checkpoint* record. Each block becomes a `Moved` record, which unlike an append truncates no later entries.
+//! - **No outdated record is moved.** The in-memory *index* has the location of each live record. A move is checked against it under
+//!   the lock that orders all writes.
+//! - **An unreadable block pins its segment only until its group discards it.** The group is notified, and continues from a
+//!   snapshot that covers the block. The segment is examined again whenever its live bytes decrease.
+
+use std::time::{Duration, Instant};
+
+use multiraft_engine::shortage::is_shortage;
+use multiraft_engine::traits::LogError;
+use multiraft_engine::types::{GroupId, Index};
+
+use super::{Compactor, PAUSE};
+use crate::format::Item;
+use crate::pack::Packed;
+use crate::state::{BlockRead, State};
+
+/// The maximum number of groups that one turn examines.
+const GROUPS_PER_TURN: usize = 256;
+/// The approximate maximum of block bytes that one turn moves.
+const BYTES_PER_TURN: u64 = 1 << 20;
+/// The limits of a *throttled* turn, in bytes and in blocks. Appends wait for the lock while a turn's blocks are copied. The
+/// compactor therefore uses smaller turns, with pauses, as long as it keeps up with the log's growth.
+const THROTTLED_BYTES: u64 = 64 << 10;
+const THROTTLED_BLOCKS: usize = 128;
+/// A throttled turn pauses at its end, and after reading for this long. Reading is slow because a group's blocks are scattered.
+const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
+
+/// A position in the search for the victim's live records. The search visits the groups in order, and may take many turns.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Cursor {
+    group: GroupId,
+    /// The Raft index of the next entry to examine. Zero means the group's beginning, which includes its small state.
+    index: Index,
+}
+
+impl Cursor {
+    /// The position before the first group. The cursor returns here when a search is finished.
+    pub(super) const START: Self = Self {
+        group: GroupId(0),
+        index: Index(0),
+    };
+}
+
+/// A block to move.
+struct Move {
+    group: GroupId,
+    /// The block's location (`at`), and the range of its live entries (`first` to `last`).
+    read: BlockRead,
+}
+
+/// The records that one turn moves out of the victim.
+#[derive(Default)]
+pub(super) struct Plan {
+    moves: Vec<Move>,
+    /// The groups whose small state is at least partly in the victim.
+    checkpoints: Vec<GroupId>,
+    /// The sequence number of the victim's last batch.
+    victim_last_batch: u64,
+}
+
+impl Plan {
+    /// Returns whether the plan moves any record. If so, another turn must check whether the victim holds further live records.
+    fn has_records(&self) -> bool {
+        !self.moves.is_empty() || !self.checkpoints.is_empty()
+    }
+}
+
+impl Compactor {
+    /// Selects the live records to move in this turn, and advances the cursor. No older segment has live records, so a live record is
+    /// in the victim if its batch's sequence number is at most `victim_last_batch`.
+    pub(super) fn plan(&mut self, state: &State, victim_last_batch: u64) -> Plan {
+        let mut plan = Plan {
+            victim_last_batch,
+            ..Plan::default()
+        };
+        let mut bytes = 0;
+        let (max_bytes, max_blocks) = if self.is_throttled {
+            (THROTTLED_BYTES, THROTTLED_BLOCKS)
+        } else {
+            (BYTES_PER_TURN, usize::MAX)
+        };
+        let start = std::mem::replace(&mut self.cursor, Cursor::START);
+        for (nth, (id, group)) in state.index.groups_from(start.group).enumerate() {
+            if nth == GROUPS_PER_TURN || bytes > max_bytes {
+                self.cursor = Cursor {
+                    group: id,
+                    index: Index(0),
+                };
+                break;
+            }
+            let first = if id == start.group {
+                start.index
+            } else {
+                Index(0)
+            };
+            if first == Index(0) && group.has_small_state_through(victim_last_batch) {
+                plan.checkpoints.push(id);
+            }
+            // A span is the range of live entries in one stored block.
+            let spans = group.spans_from(first);
+            for span in spans.filter(|s| s.at.sequence <= victim_last_batch) {
+                if bytes > max_bytes || plan.moves.len() == max_blocks {
+                    self.cursor = Cursor {
+                        group: id,
+                        index: span.first,
+                    };
+                    return plan;
+                }
+                let read = state.block_read(span, span.first, span.last);
+                bytes += u64::from(span.at.uncompressed_bytes);
+                plan.moves.push(Move { group: id, read });
+            }
+        }
+        plan
+    }
+
+    /// Reads the planned blocks without holding the lock, and then queues them and the checkpoints for the next batch.
+    pub(super) fn execute(&mut self, plan: &Plan) {
+        let mut blocks = Vec::new();
+        let mut unreadable = Vec::new();
+        let mut reading_since = self.is_throttled.then(Instant::now);
+        for planned in &plan.moves {
+            // `may_pause` is false if the log urgently needs disk space or a new segment file, or is closing.
+            if reading_since.is_some_and(|at| at.elapsed() > THROTTLED_READ_TIME)
+                && self.shared.reserve.may_pause()
+            {
+                std::thread::sleep(PAUSE);
+                reading_since = Some(Instant::now());
+            }
+            match planned.read.load(planned.group) {
+                Ok(block) => {
+                    let packed = Packed::new(&block, self.shared.options.compression);
+                    blocks.push((planned, packed));
+                }
+                Err(LogError::Io(error)) if is_shortage(&*error) => {
+                    tracing::warn!(%error, "the log is not made smaller now");
+                    return; // memory or file descriptors are short; a later change of the log triggers another attempt
+                }
+                Err(error) => {
+                    tracing::error!(%error, "a live block cannot be moved: its group is to give it up");
+                    unreadable.push((planned.group, planned.read.last));
+                }
+            }
+        }
+        let has_unreadable = !unreadable.is_empty();
+        self.report_unreadable(unreadable);
+        let mut state = self.shared.state.lock();
+        if state.closing || state.fenced.is_some() {
+            return; // no further batch will be written
+        }
+        for (planned, packed) in blocks {
+            self.move_block(&mut state, planned, &packed);
+        }
+        for id in &plan.checkpoints {
+            let group = state.index.group(*id);
+            // The group may have been removed, or its state written again, since the plan was made.
+            let Some(group) = group.filter(|g| g.has_small_state_through(plan.victim_last_batch))
+            else {
+                continue;
+            };
+            let item = Item::Checkpoint(group.state.clone());
+            state.make_pending(/* more */ 0, self.shared.options.batch_bytes);
+            state.push(*id, &item, None);
+        }
+        self.last_move_sequence = state
+            .pending
+            .back()
+            .map_or(self.last_move_sequence, |batch| batch.sequence);
+        // The search has ended and has left unreadable blocks behind, so an immediate new search would only find them again.
+        if has_unreadable && self.cursor == Cursor::START {
+            let victim_id = state.table.oldest_needed(state.durable);
+            let victim = state.table.iter().find(|segment| segment.id == victim_id);
+            self.unreadable_victim = victim.map(|segment| (segment.id, segment.live_bytes));
+        }
+        state.is_compaction_due |= self.cursor != Cursor::START || plan.has_records();
+    }
+
+    /// Tells the observer of unreadable blocks, each given as its group and its last index.
+    fn report_unreadable(&self, blocks: Vec<(GroupId, Index)>) {
+        let observer = self.shared.observer.lock().clone();
+        for (group, last) in blocks {
+            if let Some(observer) = &observer {
+                observer.on_unreadable(group, last);
+            }
+        }
+    }
+
+    /// Appends a copy of a block to the pending batch, if the index still points to the original.
+    fn move_block(&self, state: &mut State, planned: &Move, packed: &Packed) {
+        let group = state.index.group(planned.group);
+        let mut spans = group
+            .into_iter()
+            .flat_map(|g| g.spans_from(planned.read.first));
+        // The block may have been truncated, compacted or removed since the plan was made. The next turn then examines it again.
+        let is_unchanged = spans.next().is_some_and(|s| {
+            (s.at, s.first, s.last) == (planned.read.at, planned.read.first, planned.read.last)
+        });
+        drop(spans);
+        if is_unchanged {
+            let bytes = packed.bytes.len() as u64;
+            state.make_pending(bytes, self.shared.options.batch_bytes);
+            let item = Item::Moved(packed.item);
+            state.push(planned.group, &item, Some(&packed.bytes));
+        }
+    }
+}

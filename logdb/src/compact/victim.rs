@@ -1,0 +1,76 @@
+//! The decision whether to rewrite the *victim*, which is the oldest segment that the log still needs.
+//!
+//! The victim is rewritten once the log is oversized, so an idle group never pins disk space. The log is *oversized* when it exceeds
+//! [`SPACE_FACTOR`] times its live bytes plus [`SPACE_SEGMENTS`] segments. *Live* bytes are those that no later record supersedes. An
+//! earlier rewrite would be wasted, because the oldest segment nearly always dies by itself.
+
+use super::{Compactor, SPACE_FACTOR, SPACE_SEGMENTS};
+use crate::segment::SegmentId;
+use crate::state::State;
+
+/// The progress of shrinking an oversized log. A *round* takes many turns, and rewrites each segment once. The log can still be
+/// oversized afterwards, if its blocks fill segments poorly. `Suspended` then keeps the same bytes from being moved for ever.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Round {
+    /// The log is within its size limit.
+    NotNeeded,
+    /// Each segment up to `last` is being rewritten once.
+    Rewriting { last: SegmentId },
+    /// The log is still oversized after a round. The next round starts when the segment `active` is full, or the live bytes fall
+    /// below `min_live_bytes`.
+    Suspended {
+        active: SegmentId,
+        min_live_bytes: u64,
+    },
+}
+
+impl Round {
+    /// Returns the next state of a log that is oversized. `oldest` is the victim, `active` is the segment that is being written, and
+    /// `live` is the log's live bytes.
+    fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
+        match self {
+            Self::NotNeeded => Self::Rewriting { last: active },
+            Self::Rewriting { last } if oldest > last => Self::Suspended {
+                active,
+                min_live_bytes: live.saturating_sub(segment_bytes),
+            },
+            Self::Suspended {
+                active: suspended_at,
+                min_live_bytes,
+            } if active > suspended_at || live < min_live_bytes => Self::Rewriting { last: active },
+            Self::Rewriting { .. } | Self::Suspended { .. } => self,
+        }
+    }
+}
+
+impl Compactor {
+    /// Decides whether this turn rewrites the victim, and updates `round` and `is_throttled`. Returns the sequence number of the
+    /// victim's last batch, or `None` if nothing is to be rewritten.
+    pub(super) fn select_victim(&mut self, state: &State) -> Option<u64> {
+        let active = state.table.active();
+        let is_active_nearly_full = active.end >= active.file_bytes / 4 * 3;
+        let active = active.id;
+        let victim_id = state.table.oldest_needed(state.durable);
+        let victim = state.table.iter().find(|s| s.id == victim_id)?;
+        let is_unreadable = self.unreadable_victim == Some((victim.id, victim.live_bytes));
+        if victim.id == active || victim.live_bytes == 0 || is_unreadable {
+            return None;
+        }
+        let (used, live) = state.table.used_and_live_bytes();
+        // A nearly full active segment means that the log will soon grow by another one, so the allowance is one segment smaller.
+        // The allowance shrinks only this late, because a later rewrite has fewer live records to move.
+        let allowed_segments = SPACE_SEGMENTS - u64::from(is_active_nearly_full);
+        let segment_bytes = self.shared.options.segment_bytes;
+        let allowance = allowed_segments * segment_bytes;
+        let is_oversized = used > live * SPACE_FACTOR + allowance;
+        self.round = if is_oversized {
+            self.round.next(victim.id, active, live, segment_bytes)
+        } else {
+            Round::NotNeeded
+        };
+        let is_due = matches!(self.round, Round::Rewriting { .. });
+        let is_far_behind = used > live * SPACE_FACTOR + (SPACE_SEGMENTS + 1) * segment_bytes;
+        self.is_throttled = is_due && self.may_throttle && !is_far_behind;
+        is_due.then(|| victim.last_sequence())
+    }
+}

@@ -1,0 +1,150 @@
+//! The constructors of [`LogDb`].
+//!
+//! [`LogDb::open`] locks the directory, recovers the log ([`crate::recover`]), and starts the log's threads. [`LogDb::open_on`] only
+//! recovers the log, and leaves the work of those threads to its caller.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+
+use crate::background::Background;
+use crate::directory::{self, DirectoryLock, IncarnationOrigin};
+use crate::disk::{Access, Disk, FsDisk};
+use crate::error::Error;
+use crate::handoff::Handoff;
+use crate::metrics::Metrics;
+use crate::options::Options;
+use crate::recover::{IndexFileUse, Recovered, Scanner, make_writable};
+use crate::writer::{Shared, Writer};
+use crate::{LogDb, scrub};
+
+impl LogDb {
+    /// Opens or creates the log in a directory, and recovers it. Starts the writer thread and the thread for background work.
+    ///
+    /// # Errors
+    /// Each variant of [`Error`] describes its cause or remedy. After [`Error::Corrupt`], the directory is unchanged.
+    pub fn open(options: Options) -> Result<Arc<Self>, Error> {
+        let disk = FsDisk::new(&options.dir, Access::ReadWrite).with_writes(options.writes);
+        let disk = Arc::new(disk);
+        Self::open_with(disk, options)
+    }
+
+    /// Opens the log as [`LogDb::open`] does, but keeps the segments on `disk`. The lock and identity files stay in
+    /// `options.dir`.
+    ///
+    /// # Errors
+    /// As [`LogDb::open`].
+    pub fn open_with(disk: Arc<dyn Disk>, options: Options) -> Result<Arc<Self>, Error> {
+        options.validate()?;
+        let (lock, incarnation, origin) = directory::open(&options.dir, options.identity)?;
+        let (dir, identity) = (options.dir.clone(), options.identity);
+        // The incarnation is a random id by which peers recognize this directory. If the directory has a stored id but its log is
+        // empty, the log may have lost votes that were cast under that id. The directory then gets a new id.
+        let incarnation_if_empty = |incarnation| match origin {
+            IncarnationOrigin::Generated => Ok(incarnation),
+            IncarnationOrigin::Stored => directory::renew(&dir, identity),
+        };
+        let (mut log, writer) = Self::recover(disk, incarnation, incarnation_if_empty, options)?;
+        let lock = Arc::new(lock);
+        log.shared
+            .state
+            .lock()
+            .table
+            .set_dir_lock(Arc::<DirectoryLock>::clone(&lock));
+        *log.lock.lock() = Some(lock);
+        let shared = Arc::clone(&log.shared);
+        let writer = Arc::new(Mutex::new(writer));
+        log.writer = Some(Arc::clone(&writer));
+        let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
+            let thread = std::thread::Builder::new().name(name.to_owned());
+            thread.spawn(work).map_err(Error::io("starting a thread"))
+        };
+        let writer_thread = {
+            let shared = Arc::clone(&shared);
+            spawn("log-writer", Box::new(move || shared.state.run(&writer)))?
+        };
+        log.threads.lock().push(writer_thread);
+        let background_thread = {
+            let background = Arc::clone(&log.background);
+            spawn("log-background", Box::new(move || background.lock().run()))?
+        };
+        log.threads.lock().push(background_thread);
+        let unverified = std::mem::take(&mut log.unverified);
+        if !unverified.is_empty() {
+            let work = Box::new(move || scrub::run(&shared, &unverified));
+            log.threads.lock().push(spawn("log-scrub", work)?);
+        }
+        Ok(Arc::new(log))
+    }
+
+    /// Recovers a log without a lock file, an identity file or threads. The caller drives the returned [`Writer`], as a simulator
+    /// does. `incarnation` is the value for [`LogDb::incarnation`]. `options.dir` is not used.
+    ///
+    /// # Errors
+    /// As [`LogDb::open`].
+    pub fn open_on(
+        disk: Arc<dyn Disk>,
+        incarnation: u64,
+        options: Options,
+    ) -> Result<(Arc<Self>, Writer), Error> {
+        let (log, writer) = Self::recover(disk, incarnation, Ok, options)?;
+        Ok((Arc::new(log), writer))
+    }
+
+    /// Recovers the log on `disk`. `incarnation` is the directory's random id. An empty log uses `incarnation_if_empty(incarnation)`.
+    fn recover(
+        disk: Arc<dyn Disk>,
+        incarnation: u64,
+        incarnation_if_empty: impl FnOnce(u64) -> Result<u64, Error>,
+        mut options: Options,
+    ) -> Result<(Self, Writer), Error> {
+        options.validate()?;
+        if let Ok(volume) = disk.volume() {
+            options.fit_to(volume); // a small volume gets smaller segments
+        }
+        let scanner = Scanner {
+            disk: &*disk,
+            incarnation,
+            access: Access::ReadWrite,
+            index_files: IndexFileUse::Used,
+        };
+        let scan = scanner.scan()?;
+        // A log that an operator has repaired does not count as empty, even if it has no batch.
+        let is_empty = scan.last_sequence == 0 && scan.repairs.list.is_empty();
+        let incarnation = if is_empty {
+            incarnation_if_empty(incarnation)?
+        } else {
+            incarnation
+        };
+        let Recovered {
+            state,
+            reserve,
+            index_file,
+            unverified,
+        } = make_writable(scan, disk, incarnation, &options)?;
+        let durable = state.durable;
+        let shared = Arc::new(Shared {
+            state: Handoff::new(state, durable),
+            observer: Mutex::new(None),
+            reserve,
+            options,
+            incarnation,
+            metrics: Metrics::default(),
+            entries: Counter::default(),
+            large_batch_micros: Counter::default(),
+            is_behind: AtomicBool::new(false),
+        });
+        shared.reserve.refresh_space();
+        let log = Self {
+            shared: Arc::clone(&shared),
+            writer: None,
+            background: Arc::new(Mutex::new(Background::new(Arc::clone(&shared)))),
+            threads: Mutex::new(Vec::new()),
+            lock: Mutex::new(None),
+            unverified,
+        };
+        Ok((log, Writer::new(shared, index_file)))
+    }
+}

@@ -1,0 +1,64 @@
+//! The search for the oldest segment that the log still needs. Recovery starts to read at that segment.
+//!
+//! The log has no manifest. Each batch header names the oldest needed segment instead, and the last batch has the current value.
+
+use super::Scanner;
+use crate::error::Error;
+use crate::repair_file::Repairs;
+use crate::segment::SegmentId;
+use crate::segment_reader::{Region, SegmentReader};
+
+impl Scanner<'_> {
+    /// Returns the oldest needed segment according to the log's last batch, or `None` if it has no batch. Also returns the reader
+    /// of that batch's segment, if the segment had to be read.
+    pub(super) fn oldest_from_last_batch(
+        &self,
+        ids: &[SegmentId],
+        repairs: &Repairs,
+    ) -> Result<(Option<SegmentId>, Option<SegmentReader>), Error> {
+        for id in ids.iter().rev() {
+            if let Some(stored) = self.load_index_file(*id, repairs) {
+                return Ok((Some(stored.index_file.oldest()), None));
+            }
+            let starts_with_hole = repairs.loss_at(*id, 0).is_some();
+            if !starts_with_hole && !self.begins_with_header(*id)? {
+                continue; // the segment has no readable batch
+            }
+            let reader = self.load(*id)?;
+            let mut offset = 0;
+            let mut oldest = None;
+            while offset < reader.len()
+                && let Ok(found) = reader.find_at(offset, repairs)
+            {
+                offset = match found {
+                    Region::Batch(batch) => {
+                        oldest = Some(batch.header.oldest);
+                        offset + batch.header.padded_bytes()
+                    }
+                    Region::Hole { end, .. } => end,
+                };
+            }
+            reader.check_read()?;
+            if let Some(oldest) = oldest {
+                return Ok((Some(oldest.max(repairs.oldest())), Some(reader)));
+            }
+        }
+        let has_repairs = !repairs.list.is_empty();
+        Ok((has_repairs.then(|| repairs.oldest()), None))
+    }
+
+    /// Returns the oldest needed segment, as the highest value that any valid header names. Headers of corrupt batches count too.
+    pub(super) fn oldest_from_all_headers(
+        &self,
+        ids: &[SegmentId],
+    ) -> Result<Option<SegmentId>, Error> {
+        let mut oldest = None;
+        for id in ids {
+            let reader = self.load(*id)?;
+            let headers = reader.headers().map(|(_, header)| header.oldest);
+            oldest = oldest.max(headers.max());
+            reader.check_read()?;
+        }
+        Ok(oldest)
+    }
+}

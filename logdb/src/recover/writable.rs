@@ -1,0 +1,217 @@
+//! The last step of recovery, which prepares a scanned directory for writes.
+//!
+//! Writes continue in the *active* segment, the newest one in use. The earlier segments are *sealed*, and each should have an *index
+//! file*, which summarizes its batches. All unused files go to the [`Reserve`]: the *prepared* next segment, and the *spares* for
+//! later segments.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::scan::{IndexedSegment, Scan};
+use super::to_usize;
+use crate::disk::{Disk, DiskFile};
+use crate::error::Error;
+use crate::format::PAGE_BYTES;
+use crate::index_file::{self, Ending, IndexFile};
+use crate::options::Options;
+use crate::reserve::{self, ExistingFiles, Prepared, Reserve, Reuse};
+use crate::segment::{Segment, SegmentId};
+use crate::state::State;
+
+/// The parts of a recovered log that is ready for writes.
+pub(crate) struct Recovered {
+    pub(crate) state: State,
+    /// The pool of files for future segments.
+    pub(crate) reserve: Reserve,
+    /// The index file of the active segment, so far only in memory. It may be `None` in a repaired log, whose scan builds none.
+    pub(crate) index_file: Option<IndexFile>,
+    /// The segments whose blocks have not been verified since the crash.
+    pub(crate) unverified: Vec<SegmentId>,
+}
+
+/// Prepares a scanned directory for writes. `scan.table` lists the segments that the log needs, and the last one is the active one.
+///
+/// 1. Deletes leftover files, and finds the spares.
+/// 2. Zeroes the torn tail of the active segment, and reopens that segment for writes. A new log gets its first segment instead.
+/// 3. Schedules the missing index files, and lists the segments that still need verification.
+/// 4. Passes the segments that the log no longer needs to the pool of files.
+pub(crate) fn make_writable(
+    mut scan: Scan,
+    disk: Arc<dyn Disk>,
+    incarnation: u64,
+    options: &Options,
+) -> Result<Recovered, Error> {
+    let spares = clean_up_and_find_spares(&disk, options)?;
+    // The segments that the log no longer needs, with their lengths. The length decides whether a file can be reused as a spare.
+    let mut dead = Vec::new();
+    for id in scan.dead {
+        let file = disk.open(&id.file_name()).and_then(|file| file.len());
+        dead.push((id, file.map_err(Error::io("opening a segment"))?));
+    }
+    scan.table.set_disk(Arc::clone(&disk));
+    let active = scan.table.iter().last();
+    let is_new_log = active.is_none();
+    let is_active_empty = active.is_none_or(|active| active.batches() == 0);
+    let next_id = active.map_or(scan.oldest, |active| active.id.next());
+    let mut existing = ExistingFiles {
+        spares,
+        prepared: None,
+        indexed: prune_index_files(&scan.indexed_segments, &*disk)?,
+    };
+    // Deletes the record of earlier repairs, if they are all obsolete.
+    scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
+    if let Some(active) = active {
+        // Only a crash can leave a torn tail.
+        if !scan.is_clean_shutdown {
+            let file = scan.table.active_file();
+            zero_range(file.as_ref(), active.end, active.file_bytes)?;
+        }
+        let file = disk.open_durable(&active.id.file_name());
+        let file = file.map_err(Error::io("opening a segment"))?;
+        scan.table.reopen_active(file);
+        existing.prepared = reopen_prepared(&scan.empty, &disk)?;
+        // The sync makes the file names of an earlier process durable before this one relies on them. It also makes the deletion
+        // of the active segment's index file durable before that segment is written.
+        disk.sync_dir()
+            .map_err(Error::io("syncing the log directory"))?;
+    }
+    let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
+    // `indexed_segments` has an element for each segment, and the active one comes last. `is_on_disk` is true if recovery has read the
+    // segment's index file instead of the segment, whose blocks are therefore unverified.
+    //
+    // After a crash, the active segment has an index file only in this case:
+    // 1. The segment became full, and its index file was written.
+    // 2. The node crashed before the next segment had a valid batch.
+    // 3. Recovery has made the full segment active again.
+    let active_indexed = scan.indexed_segments.pop();
+    let is_active_unverified = active_indexed
+        .as_ref()
+        .is_some_and(|indexed| indexed.is_on_disk)
+        && !scan.is_clean_shutdown;
+    let index_file = active_indexed.map(|indexed| indexed.index_file);
+    let index_file = index_file.or(is_active_empty.then(IndexFile::default));
+    if is_new_log {
+        let first = reserve
+            .take_next(0)
+            .map_err(Error::io("creating a segment"))?;
+        let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
+        scan.table.push(segment);
+    }
+    // A sealed segment without an index file on disk gets one. After a crash, each other sealed segment is verified in the background.
+    let mut unverified = Vec::new();
+    for sealed in scan.indexed_segments {
+        let file_bytes = scan.table.file_bytes(sealed.segment);
+        match (sealed.is_on_disk, file_bytes) {
+            (false, Some(bytes)) => {
+                reserve.queue_index_file(sealed.segment, bytes, sealed.index_file, Ending::Sealed);
+            }
+            (true, _) if !scan.is_clean_shutdown => unverified.push(sealed.segment),
+            _ => {}
+        }
+    }
+    if is_active_unverified {
+        unverified.extend(scan.table.iter().last().map(|active| active.id));
+    }
+    for (id, bytes) in dead {
+        reserve.retire(id, bytes, Reuse::Allowed);
+    }
+    let mut state = State::new(scan.index, scan.table, scan.last_sequence, scan.oldest);
+    // Only a later batch header proves that a batch was durable. If the last batch lacks that proof, an empty batch must follow it.
+    state.is_tail_unproven = scan.is_tail_unproven;
+    Ok(Recovered {
+        state,
+        reserve,
+        index_file,
+        unverified,
+    })
+}
+
+/// Deletes the active segment's index file, and each index file that recovery did not use. Returns the segments that keep theirs.
+/// Error texts call an index file an *outline*.
+fn prune_index_files(
+    segments: &[IndexedSegment],
+    disk: &dyn Disk,
+) -> Result<BTreeSet<SegmentId>, Error> {
+    // The last of `segments` is the active one.
+    let sealed = segments.iter().rev().skip(1);
+    let kept: BTreeSet<_> = sealed.filter(|s| s.is_on_disk).map(|s| s.segment).collect();
+    let names = disk.list().map_err(Error::io("listing segments"))?;
+    for name in names {
+        if index_file::segment_of(&name).is_some_and(|id| !kept.contains(&id)) {
+            disk.remove(&name)
+                .map_err(Error::io("removing an outline"))?;
+        }
+    }
+    Ok(kept)
+}
+
+/// Deletes partly created files, and returns the names of the usable spares, which are preallocated files for future segments.
+fn clean_up_and_find_spares(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
+    let names = disk.list().map_err(Error::io("listing segments"))?;
+    for name in names.iter().filter(|name| reserve::is_half_made(name)) {
+        disk.remove(name)
+            .map_err(Error::io("removing a half-made segment"))?;
+    }
+    let spares = names
+        .into_iter()
+        .filter(|n| reserve::spare_number(n).is_some());
+    usable_spares(spares.collect(), disk, options)
+}
+
+/// Reopens the next segment, if an earlier process has prepared one. Zeroes its first page, the only one that can hold the header
+/// of a torn batch.
+fn reopen_prepared(empty: &[SegmentId], disk: &Arc<dyn Disk>) -> Result<Option<Prepared>, Error> {
+    let Some(id) = empty.first().copied() else {
+        return Ok(None);
+    };
+    let file = disk
+        .open_durable(&id.file_name())
+        .map_err(Error::io("opening a segment"))?;
+    let bytes = file.len().map_err(Error::io("opening a segment"))?;
+    zero_range(file.as_ref(), 0, PAGE_BYTES.min(bytes))?;
+    Ok(Some(Prepared::new(id, file, bytes)))
+}
+
+/// Returns up to `max_spares` spare files of the configured segment size, and deletes the others.
+fn usable_spares(
+    spares: Vec<String>,
+    disk: &Arc<dyn Disk>,
+    options: &Options,
+) -> Result<Vec<String>, Error> {
+    let mut usable = Vec::new();
+    for name in spares {
+        let length = disk.open(&name).and_then(|file| file.len());
+        let fits = length.map_err(Error::io("opening a spare"))? == options.segment_bytes;
+        if fits && usable.len() < options.max_spares as usize {
+            usable.push(name);
+        } else {
+            disk.remove(&name).map_err(Error::io("removing a spare"))?;
+        }
+    }
+    Ok(usable)
+}
+
+/// Zeroes the bytes `from..to` and syncs the file. This erases a torn tail, and any batches from an earlier use of the file.
+///
+/// A discarded tail must be zeroed before the log is used, so that a second recovery has the same result. Otherwise:
+///
+/// 1. A torn batch is discarded.
+/// 2. A shorter batch with the same sequence number replaces it.
+/// 3. A later recovery finds the remainder of the old batch.
+fn zero_range(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
+    const CHUNK_BYTES: u64 = 256 << 10;
+    let failed = "clearing the end of the log";
+    let mut at = from;
+    let mut chunk = vec![0; to_usize(CHUNK_BYTES)];
+    while at < to {
+        let count = CHUNK_BYTES.min(to - at);
+        let part = &mut chunk[..to_usize(count)];
+        file.read_exact_at(part, at).map_err(Error::io(failed))?;
+        if part.iter().any(|byte| *byte != 0) {
+            part.fill(0);
+            file.write_all_at(part, at).map_err(Error::io(failed))?;
+        }
+        at += count;
+    }
+    file.sync_data().map_err(Error::io(failed))
+}

@@ -1,0 +1,87 @@
+//! The decision which groups the corruption of a log *affects*, which means that they may have lost data.
+//!
+//! A segment consists of *batches*, one for each write, with rising sequence numbers. A batch has a header, blocks of entries, and a list
+//! of *items* that describe each group's changes. A batch is *lost* if its header or its item list is corrupt.
+//!
+//! A group is affected in each of these cases:
+//!
+//! - A block of entries is corrupt, and the group still needs that block.
+//! - A batch is lost. Even its group ids may be wrong, so it may have changed any group. A group is exempt only if all its current data
+//!   comes from later batches, and one of those has appended to its log.
+//! - The group's entries have a gap.
+//! - The group's *description* is missing. That is the metadata that the Raft engine stores for the group, such as its membership.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use multiraft_engine::types::GroupId;
+
+use super::Survey;
+use crate::damage::{DamagedRegion, Evidence};
+use crate::index::Span;
+use crate::repair_file::Loss;
+
+impl Survey<'_> {
+    /// Classifies each group as intact or affected.
+    ///
+    /// - `evidence` has, for each group, the last readable batches that appended to it and that removed it.
+    /// - `batches_with_corrupt_blocks` maps (segment id, offset) to the sequence number, for each batch with corrupt blocks.
+    pub(super) fn classify_groups(
+        &mut self,
+        evidence: &BTreeMap<GroupId, Evidence>,
+        batches_with_corrupt_blocks: &BTreeMap<(u64, u64), u64>,
+    ) {
+        // A hole covers either whole batches (`Loss::Bytes`), or some blocks of one batch (`Loss::Blocks`). `next_sequence` is the first
+        // batch after the hole. Only the newest lost batch matters: data that is newer than it is also newer than all other lost ones.
+        let last_batch_of_each_hole =
+            self.regions
+                .iter()
+                .filter_map(|region| match region.hole.loss {
+                    Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
+                    Loss::Blocks { .. } => None,
+                });
+        let last_lost_batch = last_batch_of_each_hole.max();
+        // The corrupt blocks, each as its batch's sequence number and its offset in that batch.
+        let mut corrupt_blocks = BTreeSet::new();
+        for DamagedRegion { hole, .. } in &self.regions {
+            if let Loss::Blocks { offsets } = &hole.loss {
+                let sequence = batches_with_corrupt_blocks[&(hole.segment, hole.offset)];
+                corrupt_blocks.extend(offsets.iter().map(|&offset| (sequence, offset)));
+            }
+        }
+        for (id, group) in self.index.groups_from(GroupId(0)) {
+            let last_append_batch = evidence.get(&id).map_or(0, |seen| seen.appended_in);
+            // All current data of the group must be newer than the lost batch. That batch may also have appended or truncated entries,
+            // so only a later append shows where the group's log ends.
+            let is_unaffected_by =
+                |lost_batch| group.is_newer_than(lost_batch) && last_append_batch > lost_batch;
+            // A span is a run of the group's entries that lies in one block, and `span.at` locates that block.
+            let is_in_corrupt_block = |span: &Span| {
+                let at = (span.at.sequence, span.at.offset);
+                corrupt_blocks.contains(&at)
+            };
+            let is_intact = last_lost_batch.is_none_or(is_unaffected_by)
+                && !group.spans().any(is_in_corrupt_block)
+                && group.gap().is_none()
+                && !group.state.meta.is_empty(); // `meta` is the description
+            let set = if is_intact {
+                &mut self.intact
+            } else {
+                &mut self.affected
+            };
+            set.insert(id);
+        }
+        // The remains of a lost batch may name groups that are not in the index. Such a group is affected too, unless it was removed
+        // after the last lost batch. A region that lists no corrupt blocks consists of lost batches.
+        let lost_regions = self
+            .regions
+            .iter()
+            .filter(|region| region.damage.blocks.is_empty());
+        for id in lost_regions.flat_map(|region| &region.damage.groups) {
+            let removal_batch = evidence.get(id).map_or(0, |seen| seen.removed_in);
+            let is_removed_later = last_lost_batch.is_some_and(|lost| lost < removal_batch);
+            if self.index.group(*id).is_none() && !is_removed_later {
+                self.affected.insert(*id);
+            }
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The creation of files for future segments.
+//!
+//! The *prepared segment* is the next one, and already has its final name. It is made from a *spare*, an unused file of the same size, if
+//! one exists. A new file is created as `new.tmp`, and renamed once its length is synced. Spares beyond the first are optional, and are
+//! deleted as soon as other work needs their space.
+//!
+//! The background thread normally does this work in advance. The writer does it only if no suitable file is ready.
+
+use std::io;
+
+use multiraft_engine::shortage::is_shortage;
+use multiraft_engine::space::Priority;
+
+use super::pool::{FilePool, TMP, ignore_missing};
+use super::{PoolStatus, Prepared, Reserve};
+use crate::segment::SegmentId;
+
+impl Reserve {
+    /// Returns the segment after the active one, with a size of at least `min_bytes`. Blocks on I/O only if the background thread
+    /// has fallen behind, or the prepared file is too small.
+    pub(crate) fn take_next(&self, min_bytes: u64) -> io::Result<Prepared> {
+        {
+            let mut queue = self.queue.lock();
+            if let Some(next) = queue.prepared.take_if(|next| next.bytes >= min_bytes) {
+                queue.next_id = next.id.next();
+                drop(queue);
+                self.wake();
+                return Ok(next);
+            }
+        }
+        // The background thread may prepare the segment while this thread waits for the pool's lock, so the check is repeated.
+        let mut pool = self.pool.lock();
+        let (prepared, id) = {
+            let mut queue = self.queue.lock();
+            (queue.prepared.take(), queue.next_id)
+        };
+        let next = match prepared {
+            Some(next) if next.bytes >= min_bytes => Ok(next),
+            too_small => self.prepare_for_writer(&mut pool, too_small, id, min_bytes),
+        };
+        self.queue.lock().spare_count = pool.spares.len();
+        let next = next?;
+        self.queue.lock().next_id = next.id.next();
+        self.wake();
+        Ok(next)
+    }
+
+    /// Prepares segment `id` on the writer's thread, because no suitable file is ready. `too_small` is the prepared file, if any, which
+    /// becomes a spare or is deleted. The new file may use the last free bytes of the disk, because the batch that waits for it
+    /// was already accepted and blocks all later ones.
+    fn prepare_for_writer(
+        &self,
+        pool: &mut FilePool,
+        too_small: Option<Prepared>,
+        id: SegmentId,
+        min_bytes: u64,
+    ) -> io::Result<Prepared> {
+        self.recycle_retired(pool)?;
+        if let Some(small) = too_small {
+            let name = small.id.file_name();
+            if small.bytes == self.segment_bytes {
+                let spare = pool.new_name();
+                self.disk.rename(&name, &spare)?;
+                pool.spares.push(spare);
+            } else {
+                self.disk.remove(&name)?; // its size is from an earlier configuration
+            }
+        }
+        self.prepare(pool, id, min_bytes.max(self.segment_bytes))
+    }
+
+    /// Prepares the file of segment `id`, from a spare if possible.
+    fn prepare(&self, pool: &mut FilePool, id: SegmentId, bytes: u64) -> io::Result<Prepared> {
+        let old_name = match pool.spares.pop() {
+            Some(spare) if bytes == self.segment_bytes => spare,
+            unsuitable => {
+                pool.spares.extend(unsuitable); // a spare, if any, is too small for `bytes`, and goes back into the pool
+                self.create_tmp(bytes)?;
+                TMP.to_owned()
+            }
+        };
+        self.disk.rename(&old_name, &id.file_name())?;
+        let file = match self.disk.open_durable(&id.file_name()) {
+            // The process is out of file descriptors or memory. The rename is undone, or each retry would use up another spare.
+            Err(error) if is_shortage(&error) && old_name != TMP => {
+                self.disk.rename(&id.file_name(), &old_name)?;
+                pool.spares.push(old_name);
+                return Err(error);
+            }
+            opened => opened?,
+        };
+        self.disk.sync_dir()?;
+        Ok(Prepared::new(id, file, bytes))
+    }
+
+    /// Allocates a file of `bytes` under the name [`TMP`]. The account sets that space aside meanwhile.
+    fn create_tmp(&self, bytes: u64) -> io::Result<()> {
+        let _claim = self.account.claim(Priority::Accepted, bytes)?; // this priority may use all free space
+        self.disk.allocate(TMP, bytes).map(drop)
+    }
+
+    /// Recycles the retired segments, prepares the next segment if it is missing, and creates at most one spare.
+    pub(super) fn make_files(&self, pool: &mut FilePool) -> io::Result<PoolStatus> {
+        self.recycle_retired(pool)?;
+        self.account.measure();
+        let id_to_prepare = {
+            let queue = self.queue.lock();
+            queue.prepared.is_none().then_some(queue.next_id)
+        };
+        let fits = |priority| self.account.fits(priority, self.segment_bytes);
+        if let Some(id) = id_to_prepare {
+            if pool.spares.is_empty() && !fits(Priority::Entries) {
+                return Ok(PoolStatus::NoSpace);
+            }
+            let next = self.prepare(pool, id, self.segment_bytes)?;
+            self.queue.lock().prepared = Some(next);
+            self.account.measure();
+        }
+        let is_space_needed = self.delete_extra_spares(pool)?;
+        // An arm with an empty body goes on to create one spare. `preallocated` is at least 1.
+        match pool.spares.len() {
+            count if count < self.preallocated && !fits(Priority::Entries) => {
+                return Ok(PoolStatus::NoSpace);
+            }
+            0 => {} // the first spare is required
+            1 if self.preallocated == 1 => return Ok(PoolStatus::Complete),
+            // A further spare is optional, and is created only while space is plentiful.
+            count if count < self.preallocated && fits(Priority::Spare) && !is_space_needed => {}
+            _ => return Ok(PoolStatus::Optional),
+        }
+        self.create_tmp(self.segment_bytes)?;
+        let spare = pool.new_name();
+        self.disk.rename(TMP, &spare)?;
+        pool.spares.push(spare);
+        Ok(PoolStatus::Growing)
+    }
+
+    /// Deletes all spares but one if other work needs disk space. Returns whether other work needs it.
+    fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
+        // `should_free_space` returns true if free space is low, or if a request for space was refused since the last round.
+        let is_space_needed = self.account.should_free_space(&mut pool.refusals);
+        // The pattern matches while at least two spares remain.
+        while is_space_needed && let [_, .., last] = &pool.spares[..] {
+            self.disk.remove(last).or_else(ignore_missing)?;
+            pool.spares.pop();
+        }
+        Ok(is_space_needed)
+    }
+}
