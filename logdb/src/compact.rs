@@ -20,10 +20,9 @@ mod victim;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::segment::SegmentId;
 use crate::writer::Shared;
 use moves::Cursor;
-use victim::Round;
+use victim::{Round, UnreadableVictim};
 
 /// The log's size is limited to this many times its live bytes, plus [`SPACE_SEGMENTS`] segments. With this factor, the compactor
 /// rewrites at most one byte for each appended byte.
@@ -38,9 +37,7 @@ pub(crate) struct Compactor {
     shared: Arc<Shared>,
     /// The position at which the next turn continues the search for live records.
     cursor: Cursor,
-    /// A victim in which the last search found unreadable blocks, as `(id, live bytes at that time)`. No new search starts until
-    /// its live bytes decrease.
-    unreadable_victim: Option<(SegmentId, u64)>,
+    unreadable_victim: Option<UnreadableVictim>,
     round: Round,
     /// The sequence number of the batch with the most recently moved records.
     last_move_sequence: u64,
@@ -70,10 +67,8 @@ impl Compactor {
         self.is_throttled = false;
         {
             let mut state = shared.state.lock();
-            // A fenced log has failed, and writes nothing more.
-            let is_stopped = state.closing || state.fenced.is_some();
-            // `state.durable` is the sequence number of the newest durable batch.
-            if is_stopped || !state.is_compaction_due || state.durable < self.last_move_sequence {
+            let are_moves_pending = state.durable < self.last_move_sequence;
+            if state.is_stopped() || !state.is_compaction_due || are_moves_pending {
                 return false;
             }
             state.is_compaction_due = false;
@@ -90,25 +85,28 @@ impl Compactor {
             self.execute(&plan);
             self.cursor != Cursor::START
         });
-        // `put` runs the closure under the lock. `Ok` means that a batch is pending, and makes `put` wake the log's writer.
-        let put_result = shared.state.put(|state| {
-            // The segments before `oldest_needed` are dead. Those before `oldest_confirmed` have also been declared unneeded by two
-            // durable headers. `is_confirmed` thus means that no dead segment waits for a further header.
-            let is_confirmed = state.table.oldest_needed(state.durable) <= state.oldest_confirmed;
-            if state.pending.is_empty() && !is_confirmed && !state.closing {
-                // The dead segments wait for another header, and no batch is pending. An empty batch is started to carry one.
-                // `make_pending` ensures that a pending batch has room for `more` bytes, within a size limit of `batch_bytes`.
-                state.make_pending(/* more */ 0, /* batch_bytes */ u64::MAX);
-            }
-            if state.pending.is_empty() {
-                return Err(());
-            }
-            Ok(())
-        });
-        let is_batch_pending = put_result.is_ok();
+        let is_batch_pending = self.request_batch();
         if self.is_throttled {
             std::thread::sleep(PAUSE);
         }
         is_batch_pending || is_search_unfinished
+    }
+
+    /// Starts an empty batch if a dead segment waits for a further header and no batch is pending. Returns whether any batch is pending
+    /// now, and wakes the log's writer if so.
+    fn request_batch(&self) -> bool {
+        let woken = self.shared.state.put(|state| {
+            // The segments before `oldest_needed` are dead. Those before `oldest_confirmed` have also been declared unneeded by two
+            // durable headers.
+            let needs_header = state.table.oldest_needed(state.durable) > state.oldest_confirmed;
+            if needs_header && state.pending.is_empty() && !state.closing {
+                state.open_batch();
+            }
+            if state.pending.is_empty() {
+                return Err(()); // `put` wakes the writer only after `Ok`
+            }
+            Ok(())
+        });
+        woken.is_ok()
     }
 }

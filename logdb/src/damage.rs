@@ -24,12 +24,12 @@
 
 mod loss;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use multiraft_engine::types::GroupId;
 
 use crate::error::Error;
-use crate::format::{Damage, Header, Item};
+use crate::format::{Batch, Damage, Header, Item};
 use crate::recover::Scanner;
 use crate::repair_file::{Hole, Loss, Repairs};
 use crate::segment::SegmentId;
@@ -51,6 +51,15 @@ pub(crate) struct Evidence {
     pub(crate) appended_in: u64,
     /// The sequence number of the last batch that removed the group, or 0 if there is none.
     pub(crate) removed_in: u64,
+}
+
+/// The location of a block of entries in the log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct BlockLocation {
+    /// The sequence number of the batch.
+    pub(crate) sequence: u64,
+    /// The offset from the start of the batch.
+    pub(crate) offset: u32,
 }
 
 /// A valid header and its location.
@@ -83,12 +92,32 @@ pub(crate) struct Findings {
     /// The oldest segment that the log still needs.
     pub(crate) oldest: SegmentId,
     /// The sequence number of the last batch, or 0 if there is none.
-    pub(crate) end: u64,
+    pub(crate) last_sequence: u64,
     /// The corrupt regions, in log order.
     pub(crate) regions: Vec<DamagedRegion>,
     pub(crate) evidence: BTreeMap<GroupId, Evidence>,
-    /// Maps the `(segment id, offset)` of each batch with corrupt blocks to its sequence number.
-    pub(crate) batches_with_corrupt_blocks: BTreeMap<(u64, u64), u64>,
+    /// The corrupt blocks in batches that are otherwise valid.
+    pub(crate) corrupt_blocks: BTreeSet<BlockLocation>,
+}
+
+impl Findings {
+    /// Records the groups that a readable batch appends to or removes.
+    fn add_evidence(&mut self, batch: &Batch) {
+        let sequence = batch.header.sequence;
+        for record in &batch.records {
+            let evidence = self.evidence.entry(record.group).or_default();
+            match record.item {
+                Item::Append(_) => evidence.appended_in = sequence,
+                Item::Remove => evidence.removed_in = sequence,
+                Item::Meta(_)
+                | Item::CompactTo { .. }
+                | Item::TruncateFrom(_)
+                | Item::HardState(_)
+                | Item::Checkpoint(_)
+                | Item::Moved(_) => {}
+            }
+        }
+    }
 }
 
 impl<'a> Walk<'a> {
@@ -155,32 +184,18 @@ impl<'a> Walk<'a> {
                 offset = next_offset;
             }
         }
-        self.findings.end = self.last_sequence.unwrap_or_default();
+        self.findings.last_sequence = self.last_sequence.unwrap_or_default();
         Ok(self.findings)
     }
 
     /// Examines the batch or corrupt region at `offset`. Returns the next offset, or `None` if the segment ends here.
     fn step(&mut self, reader: &SegmentReader, offset: u64) -> Result<Option<u64>, Error> {
-        let segment = reader.generation.segment;
         let region = reader.find_at(offset, self.earlier_repairs);
         let is_expected = |sequence| self.last_sequence.is_none_or(|last| sequence == last + 1);
         let damage = match region {
             Ok(Region::Batch(batch)) if is_expected(batch.header.sequence) => {
-                let sequence = batch.header.sequence;
-                for record in &batch.records {
-                    let evidence = self.findings.evidence.entry(record.group).or_default();
-                    match record.item {
-                        Item::Append(_) => evidence.appended_in = sequence,
-                        Item::Remove => evidence.removed_in = sequence,
-                        Item::Meta(_)
-                        | Item::CompactTo { .. }
-                        | Item::TruncateFrom(_)
-                        | Item::HardState(_)
-                        | Item::Checkpoint(_)
-                        | Item::Moved(_) => {}
-                    }
-                }
-                self.last_sequence = Some(sequence);
+                self.findings.add_evidence(&batch);
+                self.last_sequence = Some(batch.header.sequence);
                 return Ok(Some(offset + batch.header.padded_bytes()));
             }
             // A hole of an earlier repair. It held the batches `first..next`, and ends at offset `end`.
@@ -191,7 +206,19 @@ impl<'a> Walk<'a> {
             Ok(_) => Damage::new("batches before this one are missing"),
             Err(damage) => damage,
         };
-        // The expected batch is missing or corrupt. Find the next valid header, and skip headers of batches that the walk has passed.
+        self.skip_damage(reader, offset, damage)
+    }
+
+    /// Records the corrupt region at `offset`, where the expected batch could not be read because of `damage`. Returns the offset
+    /// after that region, or `None` if the segment or the log just ends here.
+    fn skip_damage(
+        &mut self,
+        reader: &SegmentReader,
+        offset: u64,
+        damage: Damage,
+    ) -> Result<Option<u64>, Error> {
+        let segment = reader.generation.segment;
+        // The search for the next valid header skips the headers of batches that the walk has passed.
         let here = (segment, offset);
         let expected_sequence = self.last_sequence.map(|last| last + 1);
         let next_header = self.headers.iter().find(|found| {
@@ -218,11 +245,12 @@ impl<'a> Walk<'a> {
         self.last_sequence = match (&loss, next_header) {
             (Loss::Bytes { next_sequence, .. }, _) => Some(next_sequence - 1),
             // Only blocks are lost, so `next_header` is the header of the batch at `offset`.
-            (Loss::Blocks { .. }, Some(found)) => {
+            (Loss::Blocks { offsets }, Some(found)) => {
                 let sequence = found.header.sequence;
-                self.findings
-                    .batches_with_corrupt_blocks
-                    .insert((segment.0, offset), sequence);
+                let blocks = offsets
+                    .iter()
+                    .map(|&offset| BlockLocation { sequence, offset });
+                self.findings.corrupt_blocks.extend(blocks);
                 Some(sequence)
             }
             (Loss::Blocks { .. }, None) => self.last_sequence,

@@ -67,20 +67,19 @@ impl Index {
     /// Applies one item of batch `sequence`. If the item has a block, `offset` is its position in the batch.
     pub(crate) fn apply(
         &mut self,
-        group: GroupId,
+        id: GroupId,
         item: &Item,
         (sequence, offset): (u64, u32),
         table: &mut SegmentTable,
     ) {
         if *item == Item::Remove {
-            if let Some(mut removed) = self.groups.remove(&group) {
+            if let Some(mut removed) = self.groups.remove(&id) {
                 removed.release_all(sequence, table);
             }
-            self.ids.remove(&group);
-            self.reclaiming.forget(group);
+            self.ids.remove(&id);
+            self.reclaiming.forget(id);
             return;
         }
-        let id = group;
         let group = self.groups.entry(id).or_insert_with(|| {
             self.ids.insert(id);
             Box::default()

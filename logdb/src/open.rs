@@ -54,9 +54,15 @@ impl LogDb {
             .table
             .set_dir_lock(Arc::<DirectoryLock>::clone(&lock));
         *log.lock.lock() = Some(lock);
-        let shared = Arc::clone(&log.shared);
+        log.start_threads(writer)?;
+        Ok(Arc::new(log))
+    }
+
+    /// Starts the writer thread and the background thread. A third thread verifies the segments that recovery has skipped, if any.
+    fn start_threads(&mut self, writer: Writer) -> Result<(), Error> {
+        let shared = Arc::clone(&self.shared);
         let writer = Arc::new(Mutex::new(writer));
-        log.writer = Some(Arc::clone(&writer));
+        self.writer = Some(Arc::clone(&writer));
         let spawn = |name: &str, work: Box<dyn FnOnce() + Send>| {
             let thread = std::thread::Builder::new().name(name.to_owned());
             thread.spawn(work).map_err(Error::io("starting a thread"))
@@ -65,18 +71,18 @@ impl LogDb {
             let shared = Arc::clone(&shared);
             spawn("log-writer", Box::new(move || shared.state.run(&writer)))?
         };
-        log.threads.lock().push(writer_thread);
+        self.threads.lock().push(writer_thread);
         let background_thread = {
-            let background = Arc::clone(&log.background);
+            let background = Arc::clone(&self.background);
             spawn("log-background", Box::new(move || background.lock().run()))?
         };
-        log.threads.lock().push(background_thread);
-        let unverified = std::mem::take(&mut log.unverified);
+        self.threads.lock().push(background_thread);
+        let unverified = std::mem::take(&mut self.unverified);
         if !unverified.is_empty() {
             let work = Box::new(move || scrub::run(&shared, &unverified));
-            log.threads.lock().push(spawn("log-scrub", work)?);
+            self.threads.lock().push(spawn("log-scrub", work)?);
         }
-        Ok(Arc::new(log))
+        Ok(())
     }
 
     /// Recovers a log without a lock file, an identity file or threads. The caller drives the returned [`Writer`], as a simulator

@@ -28,18 +28,17 @@ mod replay;
 mod scan;
 mod writable;
 
-pub(crate) use scan::Scan;
 pub(crate) use writable::{Recovered, make_writable};
 
 use crate::disk::{Access, Disk};
 use crate::error::Error;
 use crate::format::{Generation, Header, PAGE_BYTES};
-use crate::index::Index;
 use crate::index_file::{IndexFile, Stored};
 use crate::repair_file::Repairs;
-use crate::segment::{SegmentId, SegmentTable};
+use crate::segment::SegmentId;
 use crate::segment_reader::SegmentReader;
 use replay::{End, corrupt, is_next};
+use scan::Scan;
 
 /// Reads the segments of a log, without changing them.
 pub(crate) struct Scanner<'a> {
@@ -119,35 +118,10 @@ impl Scanner<'_> {
     /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
-        // Step 1.
-        // `recorded_oldest` is the oldest needed segment, or `None` if the log has no batch and no repair. `last_reader` has the last
-        // batch's segment open, so that the loop below need not open it again.
-        let (mut recorded_oldest, mut last_reader) = self.oldest_from_last_batch(&ids, &repairs)?;
-        if !ids.is_empty() && !ids.contains(&recorded_oldest.unwrap_or(SegmentId(1))) {
-            // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it. All
-            // headers are therefore searched. Otherwise:
-            // 1. A page of the active segment becomes corrupt, so the batch before that page seems to be the last one.
-            // 2. That batch names segment 3 as the oldest needed one, but the log has freed segment 3 since.
-            // 3. The error asks the operator to restore segment 3, and does not mention the corruption.
-            recorded_oldest = recorded_oldest.max(self.oldest_from_all_headers(&ids)?);
-            last_reader = None;
-        }
-        let builds_index_files = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
-        let mut scan = Scan {
-            builds_index_files,
-            index: Index::default(),
-            table: SegmentTable::default(),
-            last_sequence: 0,
-            oldest: recorded_oldest.unwrap_or(SegmentId(1)),
-            is_tail_unproven: false,
-            dead: Vec::new(),
-            empty: Vec::new(),
-            repairs,
-            repairs_applied: 0,
-            is_clean_shutdown: false,
-            indexed_segments: Vec::new(),
-        };
-        // Steps 2 and 3, for one segment after another.
+        let (recorded_oldest, mut last_reader) = self.find_oldest(&ids, &repairs)?;
+        let oldest = recorded_oldest.unwrap_or(SegmentId(1));
+        let builds_index_files = self.uses_index_files(&repairs);
+        let mut scan = Scan::new(oldest, repairs, builds_index_files);
         let mut end: Option<End> = None;
         let mut expected_id = scan.oldest;
         for id in ids {
@@ -209,10 +183,17 @@ impl Scanner<'_> {
         Ok(scan)
     }
 
-    /// Reads a segment's index file, unless index files are ignored or the log has repairs.
+    /// Returns whether the scan reads and builds index files. It does neither in a log with repairs.
+    fn uses_index_files(&self, repairs: &Repairs) -> bool {
+        self.index_files == IndexFileUse::Used && repairs.list.is_empty()
+    }
+
+    /// Reads a segment's index file, if the scan uses index files.
     fn load_index_file(&self, id: SegmentId, repairs: &Repairs) -> Option<Stored> {
-        let is_used = self.index_files == IndexFileUse::Used && repairs.list.is_empty();
-        is_used.then(|| IndexFile::load(self.disk, self.generation(id)))?
+        if !self.uses_index_files(repairs) {
+            return None;
+        }
+        IndexFile::load(self.disk, self.generation(id))
     }
 
     /// Returns the checksum seed for a segment.

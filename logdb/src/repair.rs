@@ -130,8 +130,8 @@ impl<'a> Survey<'a> {
         // The scan rebuilds the index of the groups' data. A provisional repair, which is never stored, makes it skip the new holes.
         let mut repairs = earlier_repairs.clone();
         let provisional = Repair {
-            through: findings.end, // the sequence number of the log's last batch
-            segment: 0,            // the segment of that batch, which this scan does not need
+            through: findings.last_sequence,
+            segment: 0, // the segment of that batch, which this scan does not need
             oldest: findings.oldest.0,
             holes: findings
                 .regions
@@ -156,7 +156,7 @@ impl<'a> Survey<'a> {
             last_segment,
             oldest: scan.oldest,
         };
-        survey.classify_groups(&findings.evidence, &findings.batches_with_corrupt_blocks);
+        survey.classify_groups(&findings.evidence, &findings.corrupt_blocks);
         Ok(survey)
     }
 

@@ -86,9 +86,14 @@ impl State {
         }
     }
 
+    /// Returns whether the log is closing or fenced, so that it takes no further writes.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.fenced.is_some() || self.closing
+    }
+
     /// Fails if the log is closing, or is fenced after a failed write.
     pub(crate) fn check_open(&self) -> Result<(), LogError> {
-        if self.fenced.is_some() || self.closing {
+        if self.is_stopped() {
             return Err(self.closed_error());
         }
         Ok(())

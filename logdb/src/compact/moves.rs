@@ -17,6 +17,7 @@ use multiraft_engine::shortage::is_shortage;
 use multiraft_engine::traits::LogError;
 use multiraft_engine::types::{GroupId, Index};
 
+use super::victim::{UnreadableVictim, find_victim};
 use super::{Compactor, PAUSE};
 use crate::format::Item;
 use crate::pack::Packed;
@@ -153,22 +154,14 @@ impl Compactor {
         let has_unreadable = !unreadable.is_empty();
         self.report_unreadable(unreadable);
         let mut state = self.shared.state.lock();
-        if state.closing || state.fenced.is_some() {
+        if state.is_stopped() {
             return; // no further batch will be written
         }
         for (planned, packed) in blocks {
             self.move_block(&mut state, planned, &packed);
         }
         for id in &plan.checkpoints {
-            let group = state.index.group(*id);
-            // The group may have been removed, or its state written again, since the plan was made.
-            let Some(group) = group.filter(|g| g.has_small_state_through(plan.victim_last_batch))
-            else {
-                continue;
-            };
-            let item = Item::Checkpoint(group.state.clone());
-            state.make_pending(/* more */ 0, self.shared.options.batch_bytes);
-            state.push(*id, &item, None);
+            self.move_small_state(&mut state, *id, plan.victim_last_batch);
         }
         self.last_move_sequence = state
             .pending
@@ -176,9 +169,7 @@ impl Compactor {
             .map_or(self.last_move_sequence, |batch| batch.sequence);
         // The search has ended and has left unreadable blocks behind, so an immediate new search would only find them again.
         if has_unreadable && self.cursor == Cursor::START {
-            let victim_id = state.table.oldest_needed(state.durable);
-            let victim = state.table.iter().find(|segment| segment.id == victim_id);
-            self.unreadable_victim = victim.map(|segment| (segment.id, segment.live_bytes));
+            self.unreadable_victim = find_victim(&state).map(UnreadableVictim::of);
         }
         state.is_compaction_due |= self.cursor != Cursor::START || plan.has_records();
     }
@@ -209,6 +200,18 @@ impl Compactor {
             state.make_pending(bytes, self.shared.options.batch_bytes);
             let item = Item::Moved(packed.item);
             state.push(planned.group, &item, Some(&packed.bytes));
+        }
+    }
+
+    /// Appends a checkpoint of a group to the pending batch, if a part of its small state is still in the victim.
+    fn move_small_state(&self, state: &mut State, id: GroupId, victim_last_batch: u64) {
+        // The group may have been removed, or its state written again, since the plan was made.
+        if let Some(group) = state.index.group(id)
+            && group.has_small_state_through(victim_last_batch)
+        {
+            let item = Item::Checkpoint(group.state.clone());
+            state.make_pending(/* added_bytes */ 0, self.shared.options.batch_bytes);
+            state.push(id, &item, None);
         }
     }
 }

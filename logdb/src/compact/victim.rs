@@ -5,8 +5,31 @@
 //! earlier rewrite would be wasted, because the oldest segment nearly always dies by itself.
 
 use super::{Compactor, SPACE_FACTOR, SPACE_SEGMENTS};
-use crate::segment::SegmentId;
+use crate::segment::{Segment, SegmentId};
 use crate::state::State;
+
+/// A victim in which the last search for live records found unreadable blocks. No new search starts until its live bytes decrease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct UnreadableVictim {
+    id: SegmentId,
+    /// The victim's live bytes at the end of that search.
+    live_bytes: u64,
+}
+
+impl UnreadableVictim {
+    pub(super) fn of(victim: &Segment) -> Self {
+        Self {
+            id: victim.id,
+            live_bytes: victim.live_bytes,
+        }
+    }
+}
+
+/// Returns the oldest segment that the log still needs.
+pub(super) fn find_victim(state: &State) -> Option<&Segment> {
+    let id = state.table.oldest_needed(state.durable);
+    state.table.iter().find(|segment| segment.id == id)
+}
 
 /// The progress of shrinking an oversized log. A *round* takes many turns, and rewrites each segment once. The log can still be
 /// oversized afterwards, if its blocks fill segments poorly. `Suspended` then keeps the same bytes from being moved for ever.
@@ -49,11 +72,9 @@ impl Compactor {
     pub(super) fn select_victim(&mut self, state: &State) -> Option<u64> {
         let active = state.table.active();
         let is_active_nearly_full = active.end >= active.file_bytes / 4 * 3;
-        let active = active.id;
-        let victim_id = state.table.oldest_needed(state.durable);
-        let victim = state.table.iter().find(|s| s.id == victim_id)?;
-        let is_unreadable = self.unreadable_victim == Some((victim.id, victim.live_bytes));
-        if victim.id == active || victim.live_bytes == 0 || is_unreadable {
+        let victim = find_victim(state)?;
+        let is_unreadable = self.unreadable_victim == Some(UnreadableVictim::of(victim));
+        if victim.id == active.id || victim.live_bytes == 0 || is_unreadable {
             return None;
         }
         let (used, live) = state.table.used_and_live_bytes();
@@ -64,7 +85,7 @@ impl Compactor {
         let allowance = allowed_segments * segment_bytes;
         let is_oversized = used > live * SPACE_FACTOR + allowance;
         self.round = if is_oversized {
-            self.round.next(victim.id, active, live, segment_bytes)
+            self.round.next(victim.id, active.id, live, segment_bytes)
         } else {
             Round::NotNeeded
         };

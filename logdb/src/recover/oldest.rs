@@ -9,9 +9,29 @@ use crate::segment::SegmentId;
 use crate::segment_reader::{Region, SegmentReader};
 
 impl Scanner<'_> {
+    /// Returns the oldest needed segment, or `None` if the log has no batch and no repair. Also returns the reader of the last batch's
+    /// segment if that is open already, so that the replay need not open it again.
+    pub(super) fn find_oldest(
+        &self,
+        ids: &[SegmentId],
+        repairs: &Repairs,
+    ) -> Result<(Option<SegmentId>, Option<SegmentReader>), Error> {
+        let (mut recorded_oldest, mut last_reader) = self.oldest_from_last_batch(ids, repairs)?;
+        if !ids.is_empty() && !ids.contains(&recorded_oldest.unwrap_or(SegmentId(1))) {
+            // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it. All
+            // headers are therefore searched. Otherwise:
+            // 1. A page of the active segment becomes corrupt, so the batch before that page seems to be the last one.
+            // 2. That batch names segment 3 as the oldest needed one, but the log has freed segment 3 since.
+            // 3. The error asks the operator to restore segment 3, and does not mention the corruption.
+            recorded_oldest = recorded_oldest.max(self.oldest_from_all_headers(ids)?);
+            last_reader = None;
+        }
+        Ok((recorded_oldest, last_reader))
+    }
+
     /// Returns the oldest needed segment according to the log's last batch, or `None` if it has no batch. Also returns the reader
     /// of that batch's segment, if the segment had to be read.
-    pub(super) fn oldest_from_last_batch(
+    fn oldest_from_last_batch(
         &self,
         ids: &[SegmentId],
         repairs: &Repairs,
@@ -48,10 +68,7 @@ impl Scanner<'_> {
     }
 
     /// Returns the oldest needed segment, as the highest value that any valid header names. Headers of corrupt batches count too.
-    pub(super) fn oldest_from_all_headers(
-        &self,
-        ids: &[SegmentId],
-    ) -> Result<Option<SegmentId>, Error> {
+    fn oldest_from_all_headers(&self, ids: &[SegmentId]) -> Result<Option<SegmentId>, Error> {
         let mut oldest = None;
         for id in ids {
             let reader = self.load(*id)?;

@@ -110,8 +110,6 @@ impl Scanner<'_> {
             apply_quarantines(scan);
         };
         // The next batch is missing or invalid. If a header in the rest of the segment proves that it was synced, the log is corrupt.
-        // An `offset` of 0 means that this segment has no valid batch. The missing batch may then belong to the end of an earlier
-        // segment, so the corruption is reported at `before`.
         let here = End {
             segment: id,
             offset,
@@ -119,21 +117,21 @@ impl Scanner<'_> {
         };
         let is_proven_durable = reader.proves_durable(scan.last_sequence + 1, offset);
         reader.check_read()?;
-        match (before, offset) {
-            (Some(before), 0) if is_proven_durable => Err(corrupt(before)),
-            (_, _) if is_proven_durable => Err(corrupt(here)),
-            (Some(before), 0) => {
-                // This segment has no batch, so the log still ends in an earlier one.
-                scan.empty.push(id);
-                Ok(before)
-            }
-            (None, 0) => {
-                // The first segment has no batch. A new log starts like this, and its first batch will have the number 1.
-                scan.table.push(new_segment(reader, 1));
-                Ok(here)
-            }
-            (_, _) => Ok(here),
+        let is_segment_empty = offset == 0;
+        // If this segment has no valid batch, the log still ends in an earlier one, where the missing batch may belong.
+        let earlier_end = if is_segment_empty { before } else { None };
+        if is_proven_durable {
+            return Err(corrupt(earlier_end.unwrap_or(here)));
         }
+        if let Some(earlier_end) = earlier_end {
+            scan.empty.push(id);
+            return Ok(earlier_end);
+        }
+        if is_segment_empty {
+            // The first segment has no batch. A new log starts like this, and its first batch will have the number 1.
+            scan.table.push(new_segment(reader, 1));
+        }
+        Ok(here)
     }
 }
 

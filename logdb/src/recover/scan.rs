@@ -38,7 +38,7 @@ pub(crate) struct Scan {
     /// The segments in use with their index files, oldest first. The list is empty if the log has repairs.
     pub(crate) indexed_segments: Vec<IndexedSegment>,
     /// Whether the scan builds an index file for each segment that it has to read.
-    pub(super) builds_index_files: bool,
+    builds_index_files: bool,
 }
 
 /// A segment in use, and the contents of its index file.
@@ -54,6 +54,24 @@ pub(crate) struct IndexedSegment {
 const MAX_UNWRITTEN_INDEX_FILES: usize = 8;
 
 impl Scan {
+    /// Starts a scan at the segment `oldest`.
+    pub(super) fn new(oldest: SegmentId, repairs: Repairs, builds_index_files: bool) -> Self {
+        Self {
+            index: Index::default(),
+            table: SegmentTable::default(),
+            last_sequence: 0,
+            oldest,
+            is_tail_unproven: false,
+            dead: Vec::new(),
+            empty: Vec::new(),
+            repairs,
+            repairs_applied: 0,
+            is_clean_shutdown: false,
+            indexed_segments: Vec::new(),
+            builds_index_files,
+        }
+    }
+
     /// Adds the next segment to `indexed_segments`. To save memory, it empties the index files that will not be written.
     pub(super) fn begin_segment(&mut self, next: IndexedSegment) {
         let segments = &mut self.indexed_segments;

@@ -42,12 +42,7 @@ pub(crate) fn make_writable(
     options: &Options,
 ) -> Result<Recovered, Error> {
     let spares = clean_up_and_find_spares(&disk, options)?;
-    // The segments that the log no longer needs, with their lengths. The length decides whether a file can be reused as a spare.
-    let mut dead = Vec::new();
-    for id in scan.dead {
-        let file = disk.open(&id.file_name()).and_then(|file| file.len());
-        dead.push((id, file.map_err(Error::io("opening a segment"))?));
-    }
+    let dead = with_file_lengths(&scan.dead, &*disk)?;
     scan.table.set_disk(Arc::clone(&disk));
     let active = scan.table.iter().last();
     let is_new_log = active.is_none();
@@ -97,16 +92,15 @@ pub(crate) fn make_writable(
         let segment = Segment::new(first.id, first.file, first.bytes, scan.last_sequence + 1);
         scan.table.push(segment);
     }
-    // A sealed segment without an index file on disk gets one. After a crash, each other sealed segment is verified in the background.
     let mut unverified = Vec::new();
     for sealed in scan.indexed_segments {
-        let file_bytes = scan.table.file_bytes(sealed.segment);
-        match (sealed.is_on_disk, file_bytes) {
-            (false, Some(bytes)) => {
-                reserve.queue_index_file(sealed.segment, bytes, sealed.index_file, Ending::Sealed);
+        if sealed.is_on_disk {
+            // Recovery has not read this segment. After a crash, it is verified in the background.
+            if !scan.is_clean_shutdown {
+                unverified.push(sealed.segment);
             }
-            (true, _) if !scan.is_clean_shutdown => unverified.push(sealed.segment),
-            _ => {}
+        } else if let Some(bytes) = scan.table.file_bytes(sealed.segment) {
+            reserve.queue_index_file(sealed.segment, bytes, sealed.index_file, Ending::Sealed);
         }
     }
     if is_active_unverified {
@@ -124,6 +118,16 @@ pub(crate) fn make_writable(
         index_file,
         unverified,
     })
+}
+
+/// Pairs each segment with the length of its file, which decides whether that file can be reused as a spare.
+fn with_file_lengths(ids: &[SegmentId], disk: &dyn Disk) -> Result<Vec<(SegmentId, u64)>, Error> {
+    let mut segments = Vec::new();
+    for &id in ids {
+        let length = disk.open(&id.file_name()).and_then(|file| file.len());
+        segments.push((id, length.map_err(Error::io("opening a segment"))?));
+    }
+    Ok(segments)
 }
 
 /// Deletes the active segment's index file, and each index file that recovery did not use. Returns the segments that keep theirs.

@@ -16,38 +16,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use multiraft_engine::types::GroupId;
 
 use super::Survey;
-use crate::damage::{DamagedRegion, Evidence};
+use crate::damage::{BlockLocation, Evidence};
 use crate::index::Span;
 use crate::repair_file::Loss;
 
 impl Survey<'_> {
     /// Classifies each group as intact or affected.
     ///
-    /// - `evidence` has, for each group, the last readable batches that appended to it and that removed it.
-    /// - `batches_with_corrupt_blocks` maps (segment id, offset) to the sequence number, for each batch with corrupt blocks.
+    /// `evidence` has, for each group, the last readable batches that appended to it and that removed it.
     pub(super) fn classify_groups(
         &mut self,
         evidence: &BTreeMap<GroupId, Evidence>,
-        batches_with_corrupt_blocks: &BTreeMap<(u64, u64), u64>,
+        corrupt_blocks: &BTreeSet<BlockLocation>,
     ) {
-        // A hole covers either whole batches (`Loss::Bytes`), or some blocks of one batch (`Loss::Blocks`). `next_sequence` is the first
-        // batch after the hole. Only the newest lost batch matters: data that is newer than it is also newer than all other lost ones.
-        let last_batch_of_each_hole =
-            self.regions
-                .iter()
-                .filter_map(|region| match region.hole.loss {
-                    Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
-                    Loss::Blocks { .. } => None,
-                });
-        let last_lost_batch = last_batch_of_each_hole.max();
-        // The corrupt blocks, each as its batch's sequence number and its offset in that batch.
-        let mut corrupt_blocks = BTreeSet::new();
-        for DamagedRegion { hole, .. } in &self.regions {
-            if let Loss::Blocks { offsets } = &hole.loss {
-                let sequence = batches_with_corrupt_blocks[&(hole.segment, hole.offset)];
-                corrupt_blocks.extend(offsets.iter().map(|&offset| (sequence, offset)));
-            }
-        }
+        let last_lost_batch = self.last_lost_batch();
         for (id, group) in self.index.groups_from(GroupId(0)) {
             let last_append_batch = evidence.get(&id).map_or(0, |seen| seen.appended_in);
             // All current data of the group must be newer than the lost batch. That batch may also have appended or truncated entries,
@@ -56,8 +38,10 @@ impl Survey<'_> {
                 |lost_batch| group.is_newer_than(lost_batch) && last_append_batch > lost_batch;
             // A span is a run of the group's entries that lies in one block, and `span.at` locates that block.
             let is_in_corrupt_block = |span: &Span| {
-                let at = (span.at.sequence, span.at.offset);
-                corrupt_blocks.contains(&at)
+                corrupt_blocks.contains(&BlockLocation {
+                    sequence: span.at.sequence,
+                    offset: span.at.offset,
+                })
             };
             let is_intact = last_lost_batch.is_none_or(is_unaffected_by)
                 && !group.spans().any(is_in_corrupt_block)
@@ -83,5 +67,15 @@ impl Survey<'_> {
                 self.affected.insert(*id);
             }
         }
+    }
+
+    /// Returns the sequence number of the newest lost batch. Data that is newer than this batch is also newer than all other lost ones.
+    fn last_lost_batch(&self) -> Option<u64> {
+        let regions = self.regions.iter();
+        let last_batches = regions.filter_map(|region| match region.hole.loss {
+            Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
+            Loss::Blocks { .. } => None,
+        });
+        last_batches.max()
     }
 }

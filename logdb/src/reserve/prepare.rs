@@ -117,30 +117,36 @@ impl Reserve {
             self.account.measure();
         }
         let is_space_needed = self.delete_extra_spares(pool)?;
-        // An arm with an empty body goes on to create one spare. `preallocated` is at least 1.
-        match pool.spares.len() {
-            count if count < self.preallocated && !fits(Priority::Entries) => {
-                return Ok(PoolStatus::NoSpace);
-            }
-            0 => {} // the first spare is required
-            1 if self.preallocated == 1 => return Ok(PoolStatus::Complete),
+        let status = match pool.spares.len() {
+            count if count < self.preallocated && !fits(Priority::Entries) => PoolStatus::NoSpace,
+            0 => PoolStatus::Growing, // the first spare is required, and `preallocated` is at least 1
+            1 if self.preallocated == 1 => PoolStatus::Complete,
             // A further spare is optional, and is created only while space is plentiful.
-            count if count < self.preallocated && fits(Priority::Spare) && !is_space_needed => {}
-            _ => return Ok(PoolStatus::Optional),
+            count if count < self.preallocated && fits(Priority::Spare) && !is_space_needed => {
+                PoolStatus::Growing
+            }
+            _ => PoolStatus::Optional,
+        };
+        if status == PoolStatus::Growing {
+            self.create_spare(pool)?;
         }
+        Ok(status)
+    }
+
+    /// Creates a new file, and adds it to the spares.
+    fn create_spare(&self, pool: &mut FilePool) -> io::Result<()> {
         self.create_tmp(self.segment_bytes)?;
         let spare = pool.new_name();
         self.disk.rename(TMP, &spare)?;
         pool.spares.push(spare);
-        Ok(PoolStatus::Growing)
+        Ok(())
     }
 
     /// Deletes all spares but one if other work needs disk space. Returns whether other work needs it.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
         // `should_free_space` returns true if free space is low, or if a request for space was refused since the last round.
         let is_space_needed = self.account.should_free_space(&mut pool.refusals);
-        // The pattern matches while at least two spares remain.
-        while is_space_needed && let [_, .., last] = &pool.spares[..] {
+        while is_space_needed && let [_required, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;
             pool.spares.pop();
         }

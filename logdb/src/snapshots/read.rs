@@ -144,8 +144,10 @@ impl Chunks {
         if self.at == self.end {
             let is_whole = self.trailer.chunks == self.number
                 && self.trailer.crc == self.sum.clone().finalize();
-            let whole = is_whole.then_some(None);
-            return Ok(whole.ok_or(FormatError::Damaged("checksum mismatch of the whole file"))?);
+            if !is_whole {
+                return Err(FormatError::Damaged("checksum mismatch of the whole file").into());
+            }
+            return Ok(None);
         }
         let content_at = self.at + CHUNK_HEAD_BYTES as u64;
         let available_bytes = self.end.checked_sub(content_at);
