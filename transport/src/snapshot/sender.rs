@@ -20,11 +20,8 @@
 //! | `Postponed` | The receiver was still busy at the stall timeout. |
 //! | `Suspect` | The sender's file may be corrupt: it cannot be read, or it arrived damaged. |
 //!
-//! The caller sends a chunk in three steps, so that the read can run on another thread:
-//!
-//! 1. [`SendingSnapshot::next_chunk`] selects the chunk.
-//! 2. [`ChunkRead::run`] reads it from the file.
-//! 3. [`SendingSnapshot::leave`] marks it as sent (the chunk *leaves* this node), and returns the frame to write.
+//! This file has the transfer's state, deadline and events. `chunks` selects and reads the chunks, and `replies` handles the
+//! receiver's frames.
 //!
 //! [`SendingSnapshot`] performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
 //! time as `now`, measured from any fixed origin.
@@ -35,7 +32,9 @@
 //! - At most one window of chunks is unacknowledged.
 //! - An acknowledged byte is not sent again, unless the receiver has lost it.
 
-use std::io;
+mod chunks;
+mod replies;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -43,9 +42,11 @@ use bytes::Bytes;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::{SnapshotFile, SnapshotSending, Travelling};
 
-use super::wire::{self, Frame, MAX_CHUNK_BYTES, MAX_OFFER_BYTES, Offer, Refusal};
+use super::wire::{self, Frame, MAX_CHUNK_BYTES, MAX_OFFER_BYTES, Offer};
 use crate::config::SnapshotLimits;
 use crate::error::Error;
+
+pub use chunks::{Chunk, ChunkRead};
 
 /// How often a receiver may lose acknowledged bytes, for example by restarting, before the transfer is aborted. After each loss the
 /// same bytes are sent and acknowledged again, which counts as progress. The stall timeout alone would never end such a loop.
@@ -90,42 +91,6 @@ enum Phase {
     Offered,
     /// The receiver has accepted the offer. `next` is the offset of the next chunk.
     Sending { next: u64 },
-}
-
-/// A pending read of one chunk from the file.
-pub struct ChunkRead {
-    file: Arc<dyn SnapshotFile>,
-    offset: u64,
-    bytes: usize,
-}
-
-/// A chunk that has been read and is ready to send.
-pub struct Chunk {
-    offset: u64,
-    bytes: usize,
-    frame: Bytes,
-}
-
-impl ChunkRead {
-    /// Reads the chunk. Blocks on disk I/O.
-    ///
-    /// # Errors
-    /// The file could not be read.
-    pub fn run(self) -> io::Result<Chunk> {
-        let read = |buffer: &mut [u8]| self.file.read_exact_at(buffer, self.offset);
-        Ok(Chunk {
-            offset: self.offset,
-            bytes: self.bytes,
-            frame: wire::encode_chunk(self.offset, self.bytes, read)?,
-        })
-    }
-}
-
-impl Chunk {
-    /// Returns the number of file bytes in the chunk, which the rate limit counts.
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
 }
 
 impl SendingSnapshot {
@@ -194,163 +159,6 @@ impl SendingSnapshot {
     /// Records that the connection broke. Its frames in flight count as lost.
     pub fn disconnected(&mut self) {
         self.phase = Phase::Down;
-    }
-
-    /// Returns the read for the next chunk, if the window allows one. Repeated calls return the same chunk until
-    /// [`SendingSnapshot::leave`] marks it as sent.
-    pub fn next_chunk(&self) -> Option<ChunkRead> {
-        let Phase::Sending { next } = self.phase else {
-            return None;
-        };
-        let unsent = self.file.bytes() - next;
-        let chunk_bytes = self.limits.chunk_bytes as u64;
-        let in_flight = next - self.acked;
-        let window_room = chunk_bytes * self.limits.window_chunks as u64 - in_flight;
-        let bytes = unsent.min(chunk_bytes);
-        if self.ended || bytes == 0 || bytes > window_room {
-            return None;
-        }
-        Some(ChunkRead {
-            file: Arc::clone(&self.file),
-            offset: next,
-            bytes: usize::try_from(bytes).expect("at most chunk_bytes"),
-        })
-    }
-
-    /// Marks `chunk` as sent, and returns the frame that the caller must write.
-    ///
-    /// Returns `None` if the chunk was read for a connection that has broken since, or if the transfer has ended.
-    pub fn leave(&mut self, chunk: Chunk) -> Option<Bytes> {
-        let Phase::Sending { next } = &mut self.phase else {
-            return None;
-        };
-        if self.ended || *next != chunk.offset {
-            return None;
-        }
-        *next += chunk.bytes as u64;
-        self.resent_chunks += u64::from(chunk.offset < self.max_sent_offset);
-        self.max_sent_offset = self.max_sent_offset.max(*next);
-        self.record_started();
-        Some(chunk.frame)
-    }
-
-    /// Reads the next chunk, marks it as sent and returns its frame. This combines [`SendingSnapshot::next_chunk`], the read and
-    /// [`SendingSnapshot::leave`] for callers that may block.
-    pub fn next_frame(&mut self) -> Option<Bytes> {
-        match self.next_chunk()?.run() {
-            Ok(chunk) => self.leave(chunk),
-            Err(error) => {
-                self.on_unreadable(&error);
-                None
-            }
-        }
-    }
-
-    /// Ends the transfer as `Suspect`, because the file could not be read. A retry would fail in the same way.
-    pub fn on_unreadable(&mut self, error: &io::Error) {
-        let Travelling { group, to, index } = self.travelling;
-        tracing::warn!(%group, %to, %index, %error, "cannot read a snapshot to send it");
-        self.end(SnapshotSending::Suspect);
-    }
-
-    /// Handles a frame from the receiver.
-    ///
-    /// # Errors
-    /// The frame violates the protocol, or the receiver is busy. The caller must drop the connection, and may resume on a new one.
-    pub fn on_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
-        if self.ended {
-            return Ok(());
-        }
-        if let Some(heard) = &mut self.last_heard_while_verifying {
-            *heard = now;
-        }
-        if frame != Frame::Alive {
-            self.is_receiver_busy = frame == Frame::Refuse(Refusal::Busy);
-        }
-        let result = self.dispatch_frame(frame, now);
-        if result.is_err() {
-            self.phase = Phase::Down;
-        }
-        result
-    }
-
-    /// Handles a frame while the transfer has not ended.
-    fn dispatch_frame(&mut self, frame: Frame, now: Duration) -> Result<(), Error> {
-        match (frame, self.phase) {
-            (Frame::Alive, _) => Ok(()),
-            (Frame::Resume { offset }, Phase::Offered) => self.on_resume(offset, now),
-            (Frame::Ack { offset }, Phase::Sending { next }) => {
-                if offset <= self.acked || offset > next {
-                    return Err(Error::Malformed(
-                        "an acknowledgement of what is not under way",
-                    ));
-                }
-                self.on_acked(offset, now);
-                Ok(())
-            }
-            // The receiver already has the file.
-            (Frame::Done, Phase::Offered) => {
-                self.complete();
-                Ok(())
-            }
-            (Frame::Done, Phase::Sending { .. }) if self.last_heard_while_verifying.is_some() => {
-                self.complete();
-                Ok(())
-            }
-            (Frame::Refuse(Refusal::Busy), Phase::Offered | Phase::Sending { .. }) => {
-                Err(Error::Busy)
-            }
-            (Frame::Refuse(refusal), Phase::Offered | Phase::Sending { .. }) => {
-                let Travelling { group, to, index } = self.travelling;
-                tracing::warn!(%group, %to, %index, %refusal, "a snapshot was refused");
-                self.end(if refusal == Refusal::Damaged {
-                    SnapshotSending::Suspect
-                } else {
-                    SnapshotSending::Aborted
-                });
-                Ok(())
-            }
-            (Frame::Refuse(_), Phase::Down)
-            | (
-                Frame::Offer(_)
-                | Frame::Chunk { .. }
-                | Frame::Resume { .. }
-                | Frame::Ack { .. }
-                | Frame::Done,
-                _,
-            ) => Err(Error::Malformed("a frame that does not belong here")),
-        }
-    }
-
-    /// Handles the receiver's response to the offer: it has the file up to `offset`.
-    fn on_resume(&mut self, offset: u64, now: Duration) -> Result<(), Error> {
-        if offset > self.file.bytes() {
-            return Err(Error::Malformed("more than the whole file"));
-        }
-        self.phase = Phase::Sending { next: offset };
-        if offset < self.acked {
-            // The receiver has lost bytes that it had acknowledged.
-            self.restarts += 1;
-            self.acked = offset;
-            self.last_heard_while_verifying = None;
-            if self.restarts > MAX_RESTARTS {
-                self.abort();
-            }
-        } else if offset > self.acked || offset == self.file.bytes() {
-            self.on_acked(offset, now);
-        }
-        Ok(())
-    }
-
-    /// Records that the receiver has the file up to `offset`. At the end of the file, the receiver's verification begins.
-    fn on_acked(&mut self, offset: u64, now: Duration) {
-        if offset > self.acked {
-            self.last_progress = now;
-        }
-        self.acked = offset;
-        if offset == self.file.bytes() && self.last_heard_while_verifying.is_none() {
-            self.last_heard_while_verifying = Some(now);
-        }
     }
 
     /// Returns the time at which the transfer ends unless more bytes are acknowledged.

@@ -1,11 +1,18 @@
 #![allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 
+use std::sync::Arc;
+
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SigningKey,
     date_time_ymd,
 };
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use x509_parser::prelude::{FromDer, X509Certificate};
 
+use super::normalised::{VERSION_3, contents, readable, sequence};
 use super::*;
 
 const REVOKED: u64 = 13;

@@ -1,0 +1,227 @@
+//! Decodes whole messages. The fields come from a frame's `meta` section, and the blocks of log entries from its `blocks` section.
+
+use bytes::{Buf, Bytes};
+use multiraft_engine::block::Block;
+use multiraft_engine::raft::conf_change::ConfChange;
+use multiraft_engine::raft::effects::Snapshot;
+use multiraft_engine::raft::membership::Membership;
+use multiraft_engine::raft::message::{AppendResponse, JoinRequest, Message, VoteRequest};
+use multiraft_engine::types::{GroupId, Index, NodeId, Term};
+
+use super::fields::{take_bytes, take_flag, u8, u32, u64};
+use super::refusals::{decode_proposal_refusal, take_join_refusal};
+use super::{
+    AM_I_MEMBER, APPEND, APPEND_ACCEPTED, APPEND_NO_SPACE, APPEND_REJECTED, APPEND_STATE_MISSING,
+    HEARTBEAT, HEARTBEAT_RESPONSE, INSTALL_SNAPSHOT, Item, JOIN, JOIN_REFUSED, PRE_VOTE,
+    PRE_VOTE_RESPONSE, PROPOSE, PROPOSE_CONF_CHANGE, PROPOSE_RESPONSE, QUIESCE, READ_INDEX,
+    READ_INDEX_RESPONSE, REMOVED, REQUEST_VOTE, REQUEST_VOTE_RESPONSE, TIMEOUT_NOW,
+    TRANSFER_LEADERSHIP, WANT_LEADERSHIP, take_count,
+};
+use crate::error::Error;
+
+/// A received block of at least this size is not copied, but refers to its frame's buffer. The block then keeps that whole buffer
+/// alive. The waste is acceptable, because a frame is seldom more than four times this size.
+const MIN_SLICED_BYTES: usize = 256 << 10;
+
+/// Decodes one message from the front of `meta`, and takes its blocks from the front of `blocks`.
+pub fn decode(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Item, Error> {
+    let group = GroupId(u32(meta)?);
+    let mut term = Term(u64(meta)?);
+    let message = match u8(meta)? {
+        PRE_VOTE => Message::PreVote(take_vote(meta)?),
+        REQUEST_VOTE => Message::RequestVote(take_vote(meta)?),
+        PRE_VOTE_RESPONSE => Message::PreVoteResponse {
+            granted: take_flag(meta)?,
+        },
+        REQUEST_VOTE_RESPONSE => Message::RequestVoteResponse {
+            granted: take_flag(meta)?,
+            last_index: Index(u64(meta)?),
+            last_term: Term(u64(meta)?),
+        },
+        APPEND => Message::AppendEntries {
+            prev_index: Index(u64(meta)?),
+            prev_term: Term(u64(meta)?),
+            commit: Index(u64(meta)?),
+            blocks: take_blocks(meta, blocks)?,
+        },
+        kind @ (APPEND_ACCEPTED | APPEND_REJECTED | APPEND_STATE_MISSING | APPEND_NO_SPACE) => {
+            Message::AppendEntriesResponse(take_append_response(kind, meta)?)
+        }
+        HEARTBEAT => Message::Heartbeat {
+            commit: Index(u64(meta)?),
+            read_round: u64(meta)?,
+        },
+        QUIESCE => Message::Rest {
+            commit: Index(u64(meta)?),
+            ticks: u32(meta)?,
+        },
+        HEARTBEAT_RESPONSE => Message::HeartbeatResponse {
+            read_round: u64(meta)?,
+        },
+        INSTALL_SNAPSHOT => {
+            let (index, term) = (Index(u64(meta)?), Term(u64(meta)?));
+            let membership = take_membership(meta)?;
+            let snapshot = Snapshot {
+                index,
+                term,
+                membership: Box::new(membership),
+            };
+            Message::InstallSnapshot { snapshot }
+        }
+        TIMEOUT_NOW => Message::TimeoutNow,
+        WANT_LEADERSHIP => Message::WantLeadership,
+        TRANSFER_LEADERSHIP => {
+            let to = NodeId::new(u32(meta)?).ok_or(Error::Malformed("node 0"))?;
+            Message::TransferLeadership { to }
+        }
+        PROPOSE_CONF_CHANGE => {
+            let request = u64(meta)?;
+            let change = ConfChange::decode(&take_bytes(meta)?);
+            let change = change.map_err(|_| Error::Malformed("configuration change"))?;
+            Message::ProposeConfChange {
+                request,
+                change: Box::new(change),
+            }
+        }
+        PROPOSE => {
+            let first_request = u64(meta)?;
+            Message::Propose {
+                first_request,
+                payloads: take_payloads(meta)?,
+            }
+        }
+        PROPOSE_RESPONSE => {
+            let first_request = u64(meta)?;
+            let count = u32::try_from(u64(meta)?).map_err(|_| Error::Malformed("count"))?;
+            // Index 0 marks a refusal, whose reason is in the term field. The decoded message then has term 0.
+            let outcome = match Index(u64(meta)?) {
+                Index::ZERO => Err(decode_proposal_refusal(std::mem::take(&mut term))),
+                index => Ok(index),
+            };
+            Message::ProposeResponse {
+                first_request,
+                count,
+                outcome,
+            }
+        }
+        READ_INDEX => Message::ReadIndex {
+            request: u64(meta)?,
+        },
+        READ_INDEX_RESPONSE => {
+            let confirmed = take_flag(meta)?;
+            let request = u64(meta)?;
+            let index = Index(u64(meta)?);
+            Message::ReadIndexResponse {
+                request,
+                index: confirmed.then_some(index),
+            }
+        }
+        kind => take_membership_message(kind, meta)?,
+    };
+    Ok(Item {
+        group,
+        term,
+        message,
+    })
+}
+
+/// Decodes the remaining kinds of message, which concern group membership. Fails for an unknown kind.
+fn take_membership_message(kind: u8, meta: &mut Bytes) -> Result<Message, Error> {
+    Ok(match kind {
+        AM_I_MEMBER => Message::AmIMember,
+        REMOVED => {
+            let applied = Index(u64(meta)?);
+            let membership = take_membership(meta)?;
+            Message::Removed {
+                membership: membership.into(),
+                applied,
+            }
+        }
+        JOIN => Message::Join(Box::new(take_join(meta)?)),
+        JOIN_REFUSED => Message::JoinRefused(take_join_refusal(meta)?),
+        _ => return Err(Error::Malformed("unknown kind of message")),
+    })
+}
+
+/// Decodes the fields of a response to an append. `kind` is one of the four `APPEND_*` kinds, and has already been read.
+fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Error> {
+    let index = Index(u64(meta)?); // the first field of all four kinds
+    Ok(match kind {
+        APPEND_ACCEPTED => AppendResponse::Accepted { last: index },
+        APPEND_NO_SPACE => AppendResponse::NoRoom { last: index },
+        APPEND_STATE_MISSING => AppendResponse::StateMissing { from: index },
+        // The remaining kind is `APPEND_REJECTED`.
+        _ => AppendResponse::Rejected {
+            prev: index,
+            hint_index: Index(u64(meta)?),
+            hint_term: Term(u64(meta)?),
+            last: Index(u64(meta)?),
+        },
+    })
+}
+
+fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
+    let incarnation = u64(meta)?;
+    let mut joiner = take_membership(meta)?.members.into_iter();
+    match (joiner.next(), joiner.next()) {
+        (Some((node, member)), None) => Ok(JoinRequest {
+            node,
+            incarnation,
+            member,
+        }),
+        _ => Err(Error::Malformed("not one member who joins")),
+    }
+}
+
+fn take_membership(meta: &mut Bytes) -> Result<Membership, Error> {
+    let membership = Membership::decode(&take_bytes(meta)?);
+    membership.map_err(|_| Error::Malformed("membership"))
+}
+
+fn take_vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
+    let transfer = take_flag(meta)?;
+    Ok(VoteRequest {
+        last_index: Index(u64(meta)?),
+        last_term: Term(u64(meta)?),
+        configuration: Index(u64(meta)?),
+        transfer,
+    })
+}
+
+/// Decodes the blocks of an append. Small blocks are copied out of the frame. A slice would keep the whole receive buffer alive
+/// for as long as the group keeps the block, so that 140 bytes could pin 1 MiB.
+fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error> {
+    let count = take_count(meta, 4)?; // each block has a 4-byte length in `meta`
+    let mut taken = Vec::with_capacity(count);
+    for _ in 0..count {
+        let length = u32(meta)? as usize;
+        let encoded = blocks
+            .get(..length)
+            .ok_or(Error::Malformed("a block is longer than the frame"))?;
+        let block = if length < MIN_SLICED_BYTES {
+            Block::decode_copy(encoded)?
+        } else {
+            Block::decode(blocks.slice(..length))?
+        };
+        blocks.advance(length);
+        // A block's encoding has its own length, which must agree with the length in `meta`.
+        if block.bytes().len() != length {
+            return Err(Error::Malformed("bytes after a block"));
+        }
+        taken.push(block);
+    }
+    Ok(taken)
+}
+
+fn take_payloads(meta: &mut Bytes) -> Result<Vec<Bytes>, Error> {
+    let count = take_count(meta, 4)?; // each payload has at least its 4-byte length
+    let mut payloads = Vec::with_capacity(count);
+    for _ in 0..count {
+        let length = u32(meta)? as usize;
+        if length > meta.len() {
+            return Err(Error::Malformed("a payload is longer than the frame"));
+        }
+        payloads.push(meta.split_to(length));
+    }
+    Ok(payloads)
+}

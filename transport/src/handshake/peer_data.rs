@@ -1,0 +1,68 @@
+//! The fields that follow the hellos: each end's process id, directory id and addresses. Both sides of the handshake use these functions.
+//!
+//! The *process id* is a random id of the running process. The *directory* is the Raft group in which a cluster registers (*enrols*)
+//! its nodes.
+
+use std::net::IpAddr;
+use std::num::NonZeroU64;
+
+use bytes::BufMut;
+use multiraft_engine::traits::PeerAddress;
+use tokio::io::AsyncReadExt;
+
+use super::{DIRECTORY_SINCE_MINOR, Peer};
+use crate::config::Config;
+use crate::error::Error;
+use crate::introduce;
+use crate::link::Common;
+use crate::stream::Stream;
+
+/// Sends this process's id, followed by the directory's id if the peer's version expects it. A node that is not enrolled sends 0
+/// as the directory's id.
+pub(super) async fn send_process_and_directory(
+    stream: &mut Stream,
+    common: &Common,
+    peer_info: &Peer,
+) -> Result<(), Error> {
+    let mut bytes = common.process.get().to_le_bytes().to_vec();
+    if peer_info.minor >= DIRECTORY_SINCE_MINOR {
+        bytes.put_u64_le(common.admission.directory().map_or(0, NonZeroU64::get));
+    }
+    Ok(stream.writer.send(&bytes).await?)
+}
+
+/// Reads the id of the directory in which the peer is enrolled. Returns `None` if it is not enrolled, or if its version sends no id.
+pub(super) async fn read_directory(
+    stream: &mut Stream,
+    peer_info: &Peer,
+) -> Result<Option<NonZeroU64>, Error> {
+    if peer_info.minor < DIRECTORY_SINCE_MINOR {
+        return Ok(None);
+    }
+    Ok(NonZeroU64::new(stream.reader.read_u64_le().await?))
+}
+
+/// Reads an address that the peer sends about itself. Returns `None` if the peer has no such address.
+pub(super) async fn read_address(stream: &mut Stream) -> Result<Option<PeerAddress>, Error> {
+    Ok(to_dialable(
+        introduce::read(&mut stream.reader).await?,
+        stream.remote,
+    ))
+}
+
+/// Replaces an empty host with the connection's remote IP address. Returns `None` for port 0, which means no address.
+pub(crate) fn to_dialable(mut address: PeerAddress, remote: IpAddr) -> Option<PeerAddress> {
+    if address.host.is_empty() {
+        address.host = remote.to_canonical().to_string();
+    }
+    Some(address).filter(|address| address.port != 0)
+}
+
+pub(super) async fn send_client_address(stream: &mut Stream, config: &Config) -> Result<(), Error> {
+    let no_address = PeerAddress {
+        host: String::new(),
+        port: 0,
+    };
+    let address = config.client_address.as_ref().unwrap_or(&no_address);
+    Ok(stream.writer.send(&introduce::encode(address)).await?)
+}
