@@ -118,10 +118,13 @@ impl Admission {
         directory: Option<NonZeroU64>,
     ) -> Result<(), NotAdmitted> {
         let roster = self.roster.borrow();
-        if roster.is_none() && directory.is_some() {
+        if let Some(roster) = roster.as_ref() {
+            return roster.admit(node, incarnation, directory);
+        }
+        if directory.is_some() {
             *self.met_enrolled_peer_at.lock() = Some(Instant::now());
         }
-        (roster.as_ref()).map_or(Ok(()), |roster| roster.admit(node, incarnation, directory))
+        Ok(())
     }
 
     /// Whether the roster lists `node` with this incarnation.

@@ -10,7 +10,7 @@
 //! This file has the kinds of message, and the protocol version that each one needs. The parts are:
 //! - `encode` and `decode`, which handle whole messages.
 //! - `refusals`, which has the codes for refused proposals and join requests.
-//! - `fields`, which handles integers, flags and byte strings.
+//! - `fields`, which handles integers, flags, counts and byte strings.
 //!
 //! A `put_*` function appends a value to `meta`. A `take_*` function removes one from its front, as do the functions `u8`, `u32`
 //! and `u64`. The `put_*` function for a whole message also writes its kind. The matching `take_*` function starts after the kind.
@@ -29,15 +29,12 @@ mod fields;
 #[path = "codec/refusals.rs"]
 mod refusals;
 
-use bytes::Bytes;
 use multiraft_engine::raft::message::{AppendResponse, Envelope, JoinRefusal, Message};
 use multiraft_engine::types::{GroupId, Term};
 
-use crate::error::Error;
-
 pub use decode::decode;
 pub use encode::encode;
-pub(crate) use fields::{u32, u64};
+pub(crate) use fields::{take_count, u32, u64};
 
 // The kinds of message. `APPEND_NO_SPACE` encodes `AppendResponse::NoRoom`, and `QUIESCE` encodes `Message::Rest`.
 const PRE_VOTE: u8 = 1;
@@ -116,13 +113,4 @@ pub fn is_known(message: &Message, minor: u16) -> bool {
 /// Returns the approximate size of a message in bytes, including its blocks. The queue limits count this size.
 pub fn weight(message: &Message) -> usize {
     64 + message.payload_bytes() // 64 is a flat estimate for the fields
-}
-
-/// Reads a count of items, and rejects it if the remaining bytes cannot hold that many items of `min_item_bytes` each.
-pub(crate) fn take_count(meta: &mut Bytes, min_item_bytes: usize) -> Result<usize, Error> {
-    let count = u32(meta)? as usize;
-    if count > meta.len() / min_item_bytes {
-        return Err(Error::Malformed("a count beyond the frame"));
-    }
-    Ok(count)
 }

@@ -283,13 +283,7 @@ async fn dial_forever(link: &Link) {
         match handshake::connect_for_messages(common, link.node, &address).await {
             Ok((stream, peer)) => {
                 backoff.reset();
-                // The dial tries the address book before `address`, so the peer may have responded at either:
-                // - If the book's best address differs from `address`, it counts as the one that worked (`Reached::Told`). The link's
-                //   own addresses stay unchanged.
-                // - Otherwise the link records that `address` works (`Reached::Dialled`).
-                let book_address = common.admission.book.best(link.node);
-                let other_address = book_address.filter(|in_book| *in_book != address);
-                let reached = other_address.map_or(Reached::Dialled(address), Reached::Told);
+                let reached = reached_by_dial(link, address);
                 let generation = link.connect(reached, peer.clone());
                 connection::run(link, generation, (stream, peer)).await;
             }
@@ -300,5 +294,14 @@ async fn dial_forever(link: &Link) {
             return;
         }
         backoff.pause().await;
+    }
+}
+
+/// Returns the address at which a dial of `address` has reached the peer. A dial tries the address book first, so the book's best
+/// address counts as the one that worked if it differs from `address`. The link's own addresses then stay unchanged.
+fn reached_by_dial(link: &Link, address: PeerAddress) -> Reached {
+    match link.common.admission.book.best(link.node) {
+        Some(in_book) if in_book != address => Reached::Told(in_book),
+        _ => Reached::Dialled(address),
     }
 }

@@ -104,7 +104,7 @@ impl End {
     }
 }
 
-/// A hello as `transport/src/handshake.rs` describes it.
+/// A hello as `transport/src/handshake/hello.rs` describes it.
 fn hello(major: u16, cluster: u64, from: u32, to: u32, kind: u32) -> Vec<u8> {
     let mut out = BytesMut::new();
     out.put_slice(b"MRFT");

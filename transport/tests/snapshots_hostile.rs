@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 const HELLO_BYTES: usize = 40;
 
-/// A hello for snapshots, as `transport/src/handshake.rs` describes it.
+/// A hello for snapshots, as `transport/src/handshake/hello.rs` describes it.
 fn hello(from: u32, to: u32) -> Vec<u8> {
     let mut out = BytesMut::new();
     out.put_slice(b"MRFT");

@@ -1,4 +1,5 @@
-//! Writes and reads the basic fields of a message: integers, flags and byte strings. `meta` is the frame's section for such fields.
+//! Writes and reads the basic fields of a message: integers, flags, counts and byte strings.
+//! `meta` is the frame's section for such fields.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -40,6 +41,15 @@ pub(super) fn take_bytes(meta: &mut Bytes) -> Result<Bytes, Error> {
 #[expect(clippy::expect_used, reason = "it encodes this node's own data")]
 pub(super) fn to_u32(length: usize) -> u32 {
     u32::try_from(length).expect("blocks, payloads and frames are far below 4 GiB")
+}
+
+/// Reads a count of items, and rejects it if the remaining bytes cannot hold that many items of `min_item_bytes` each.
+pub(crate) fn take_count(meta: &mut Bytes, min_item_bytes: usize) -> Result<usize, Error> {
+    let count = u32(meta)? as usize;
+    if count > meta.len() / min_item_bytes {
+        return Err(Error::Malformed("a count beyond the frame"));
+    }
+    Ok(count)
 }
 
 pub(super) fn take_flag(meta: &mut Bytes) -> Result<bool, Error> {

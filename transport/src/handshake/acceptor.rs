@@ -103,19 +103,12 @@ pub(crate) async fn respond(
         send_process_and_directory(&mut stream, common, &peer_info).await?;
     }
     if theirs.kind != INQUIRY {
-        (common.admission).check_enrolment(node, peer_info.incarnation, directory)?;
+        common
+            .admission
+            .check_enrolment(node, peer_info.incarnation, directory)?;
     }
     common.admission.on_authenticated(node, stream.remote);
-    let purpose = match theirs.kind {
-        MESSAGES if theirs.minor >= ADDRESS_SINCE_MINOR => {
-            Purpose::Messages(Some(read_dialler_address(&mut stream).await?))
-        }
-        MESSAGES => Purpose::Messages(None),
-        SNAPSHOTS => Purpose::Snapshots,
-        INQUIRY => Purpose::Inquiry,
-        INTRODUCTION => Purpose::Introduction(read_dialler_address(&mut stream).await?),
-        _ => return Err(Error::Malformed("an unknown kind of connection")),
-    };
+    let purpose = read_purpose(&mut stream, theirs).await?;
     if theirs.kind == MESSAGES && theirs.minor >= CLIENT_ADDRESS_SINCE_MINOR {
         peer_info.client_address = read_address(&mut stream).await?;
         send_client_address(&mut stream, config).await?;
@@ -131,6 +124,20 @@ pub(crate) async fn respond(
         purpose,
     };
     Ok((stream, accepted))
+}
+
+/// Returns the purpose of a connection, and reads the dialler's address if that kind of connection has one.
+async fn read_purpose(stream: &mut Stream, theirs: Hello) -> Result<Purpose, Error> {
+    Ok(match theirs.kind {
+        MESSAGES if theirs.minor >= ADDRESS_SINCE_MINOR => {
+            Purpose::Messages(Some(read_dialler_address(stream).await?))
+        }
+        MESSAGES => Purpose::Messages(None),
+        SNAPSHOTS => Purpose::Snapshots,
+        INQUIRY => Purpose::Inquiry,
+        INTRODUCTION => Purpose::Introduction(read_dialler_address(stream).await?),
+        _ => return Err(Error::Malformed("an unknown kind of connection")),
+    })
 }
 
 /// Returns the dialler's node id, if that node may dial this kind of connection.

@@ -8,7 +8,7 @@ use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use tokio::io::AsyncReadExt;
 
-use super::hello::{check_hello, check_secrets, encode, own_hello, read};
+use super::hello::{Hello, check_hello, check_secrets, encode, own_hello, read};
 use super::peer_data::{
     read_address, read_directory, send_client_address, send_process_and_directory,
 };
@@ -188,24 +188,10 @@ async fn run_as_dialler(
     stream.writer.send(&encode(ours)).await?;
     let theirs = read(&mut stream).await?;
     check_hello(config, theirs)?;
-    // The arms with `None` handle a dial to any node, in which only the acceptor's hello shows who has responded.
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
-        // The acceptor has this node's id. It is this node itself if the incarnation is also the same, and a twin otherwise.
-        (None, Some(peer)) if peer == config.node => {
-            if theirs.incarnation != config.incarnation {
-                common.admission.twin.on_twin_reached();
-            }
-            return Err(Error::Duplicate(peer));
-        }
-        // `ANY_NODE` came with the same minor version as the directory. An older acceptor refuses this node's hello.
-        (None, Some(_)) if theirs.minor < DIRECTORY_SINCE_MINOR => {
-            return Err(Error::Refused("its version knows no directory"));
-        }
-        // The peer's id was unknown before its hello, so these two checks could not run earlier.
         (None, Some(peer)) => {
-            common.admission.check_not_refused(peer)?;
-            stream.check_identity(config.cluster_id, peer)?;
+            check_discovered_peer(common, &stream, peer, theirs)?;
             peer
         }
         _ => {
@@ -225,18 +211,48 @@ async fn run_as_dialler(
     let mut peer_info = theirs.to_peer_info();
     if peer_info.minor >= PROCESS_SINCE_MINOR {
         send_process_and_directory(&mut stream, common, &peer_info).await?;
-        let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        // `None` stands for 0, which is `REFUSED_AS_TWIN`: a twin of this node is already connected to the acceptor.
-        if process.is_none() {
-            common.admission.twin.on_twin_detected();
-            return Err(Error::Duplicate(config.node));
-        }
-        peer_info.process = process;
+        peer_info.process = Some(read_acceptor_process(&mut stream, common).await?);
     }
     let directory = read_directory(&mut stream, &peer_info).await?;
     if kind != INQUIRY {
-        (common.admission).check_enrolment(peer, peer_info.incarnation, directory)?;
+        common
+            .admission
+            .check_enrolment(peer, peer_info.incarnation, directory)?;
     }
     common.admission.on_authenticated(peer, stream.remote);
     Ok((stream, peer, peer_info))
+}
+
+/// Checks the node that has responded to a dial to any node. Its id `peer` was unknown before its hello, so these checks could not
+/// run earlier.
+fn check_discovered_peer(
+    common: &Common,
+    stream: &Stream,
+    peer: NodeId,
+    theirs: Hello,
+) -> Result<(), Error> {
+    let config = &common.config;
+    // An acceptor with this node's id is this node itself if the incarnation is also the same, and a twin otherwise.
+    if peer == config.node {
+        if theirs.incarnation != config.incarnation {
+            common.admission.twin.on_twin_reached();
+        }
+        return Err(Error::Duplicate(peer));
+    }
+    // `ANY_NODE` came with the same minor version as the directory. An older acceptor refuses this node's hello.
+    if theirs.minor < DIRECTORY_SINCE_MINOR {
+        return Err(Error::Refused("its version knows no directory"));
+    }
+    common.admission.check_not_refused(peer)?;
+    stream.check_identity(config.cluster_id, peer)?;
+    Ok(())
+}
+
+/// Reads the acceptor's process id. Fails for 0, which is `REFUSED_AS_TWIN`: a twin of this node is already connected to the acceptor.
+async fn read_acceptor_process(stream: &mut Stream, common: &Common) -> Result<NonZeroU64, Error> {
+    let Some(process) = NonZeroU64::new(stream.reader.read_u64_le().await?) else {
+        common.admission.twin.on_twin_detected();
+        return Err(Error::Duplicate(common.config.node));
+    };
+    Ok(process)
 }

@@ -132,9 +132,11 @@ impl Link {
 
     /// Notifies the observer that the peer is down. It does so once per outage, not for each failed dial.
     fn notify_down(&self, state: &mut State) {
-        if !std::mem::replace(&mut state.has_reported_down, true)
-            && let Some(observer) = self.common.observer()
-        {
+        if state.has_reported_down {
+            return;
+        }
+        state.has_reported_down = true;
+        if let Some(observer) = self.common.observer() {
             observer.on_peer_down(self.node);
         }
     }

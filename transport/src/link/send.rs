@@ -48,6 +48,23 @@ impl Connection {
             .set(self.queue.bytes().try_into().unwrap_or(i64::MAX));
     }
 
+    /// Queues a message, and defers it if `may_defer` selects it. Returns false if the queue is full.
+    fn try_enqueue(
+        &mut self,
+        envelope: Envelope,
+        may_defer: Option<&dyn Fn(&Envelope) -> bool>,
+        config: &Config,
+    ) -> bool {
+        let pushed = if may_defer.is_some_and(|may_defer| may_defer(&envelope)) {
+            self.deferral
+                .push_deferred(envelope.into(), &mut self.queue, config, Instant::now())
+        } else {
+            self.deferral
+                .push_urgent(envelope.into(), &mut self.queue, config)
+        };
+        pushed.is_ok()
+    }
+
     /// Moves about one frame of due messages from the queue to `items`. An `Item` is a queued message with its group.
     fn take_due(&mut self, items: &mut Vec<Item>, config: &Config) {
         self.deferral
@@ -92,11 +109,13 @@ impl Link {
         let mut to_resend = Vec::new();
         let mut state = self.state.lock();
         let is_up = state.connection.is_some();
-        // The traffic counters of each message's group record it as sent if a connection is up, and else as unsent.
         self.traffic
             .count(self.node, envelopes.as_slice(), |counters, bytes| {
-                counters.sent_bytes += if is_up { bytes } else { 0 };
-                counters.unsent += u64::from(!is_up);
+                if is_up {
+                    counters.sent_bytes += bytes;
+                } else {
+                    counters.unsent += 1;
+                }
             });
         if let Some(connection) = &mut state.connection {
             let had_deadline = connection.deferral.deadline().is_some();
@@ -105,23 +124,7 @@ impl Link {
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
                 let peer_can_decode = codec::is_known(&envelope.message, connection.peer.minor);
                 let resend_if_dropped = Unsent::of(&envelope); // `None` if no resend is needed
-                let enqueue = || {
-                    if may_defer.is_some_and(|may_defer| may_defer(&envelope)) {
-                        connection.deferral.push_deferred(
-                            envelope.into(),
-                            &mut connection.queue,
-                            config,
-                            Instant::now(),
-                        )
-                    } else {
-                        connection.deferral.push_urgent(
-                            envelope.into(),
-                            &mut connection.queue,
-                            config,
-                        )
-                    }
-                };
-                if peer_can_decode && enqueue().is_ok() {
+                if peer_can_decode && connection.try_enqueue(envelope, may_defer, config) {
                     dropped -= 1;
                 } else {
                     to_resend.extend(resend_if_dropped);

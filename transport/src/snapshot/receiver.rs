@@ -16,7 +16,7 @@
 //! With `Done`, the receiver builds Raft's `InstallSnapshot` message from the offer. The caller delivers that message to the engine.
 //!
 //! Invariants:
-//! - The number of slots never exceeds [`SnapshotLimits::parallel_receives`].
+//! - The number of slots never exceeds [`parallel_receives`](crate::config::SnapshotLimits::parallel_receives).
 //! - Each pair of sender and group has at most one slot. An offer of another snapshot takes that slot over.
 //! - A chunk is accepted only at the end of the file, so acknowledged bytes are written once and in order.
 //! - The `InstallSnapshot` message is delivered only after the store has made the whole file durable.

@@ -10,8 +10,6 @@ use crate::ports::PeerPorts;
 use crate::socket::{self, Bound};
 
 /// Binds the listeners in `ports`, or else the address in `config`. Returns at least one listener, each with its credentials.
-///
-/// A listener without TLS must have a loopback address, unless `config.is_exposed` permits others.
 pub(super) async fn bind_listeners(
     config: &Config,
     ports: &PeerPorts,
@@ -42,11 +40,22 @@ pub(super) async fn bind_listeners(
         listeners.push((bound.into(), credentials.clone()));
     }
     for (listener, credentials) in &listeners {
-        let local = listener.local_addr()?;
-        let lacks_tls = !matches!(credentials, Credentials::Certificates(_));
-        if lacks_tls && !config.is_exposed && !local.ip().to_canonical().is_loopback() {
-            return Err(Error::Exposed(local));
-        }
+        check_exposure(config, listener, credentials)?;
     }
     Ok(listeners)
+}
+
+/// Checks that a listener without TLS has a loopback address, unless `config.is_exposed` permits others.
+fn check_exposure(
+    config: &Config,
+    listener: &Bound,
+    credentials: &Credentials,
+) -> Result<(), Error> {
+    let local = listener.local_addr()?;
+    let has_tls = matches!(credentials, Credentials::Certificates(_));
+    if has_tls || config.is_exposed || local.ip().to_canonical().is_loopback() {
+        Ok(())
+    } else {
+        Err(Error::Exposed(local))
+    }
 }

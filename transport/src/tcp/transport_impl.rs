@@ -12,6 +12,7 @@ use multiraft_engine::types::NodeId;
 use super::TcpTransport;
 use super::incoming::{accept_forever, offer_standbys};
 use crate::credentials::Credentials;
+use crate::socket::Bound;
 use crate::twin;
 
 impl Transport for TcpTransport {
@@ -74,24 +75,7 @@ impl Transport for TcpTransport {
         let listeners = std::mem::take(&mut *self.listeners.lock());
         // Only the first call finds listeners, so the background tasks start once.
         if !listeners.is_empty() {
-            for (listener, credentials) in listeners {
-                self.shared.links.spawn(accept_forever(
-                    Arc::clone(&self.shared),
-                    listener,
-                    credentials,
-                ));
-            }
-            let offering = offer_standbys(Arc::clone(&self.shared));
-            self.shared.links.spawn(offering);
-            let shared = Arc::clone(&self.shared);
-            let sending_snapshots = async move { shared.snapshots.work().await };
-            self.shared.links.spawn(sending_snapshots);
-            // One task periodically reloads the main certificate files. Another reloads the separate files for dialling, if any.
-            if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
-                for files in certificates.current().dialling.iter().chain([certificates]) {
-                    self.shared.links.spawn(Arc::clone(files).renew_forever());
-                }
-            }
+            self.start_tasks(listeners);
         }
     }
 
@@ -99,5 +83,28 @@ impl Transport for TcpTransport {
         self.shared.snapshots.shut_down();
         *self.shared.common.observer.lock() = None;
         self.shared.links.shut_down();
+    }
+}
+
+impl TcpTransport {
+    /// Starts the tasks that accept connections, offer standbys, send snapshots and reload certificates.
+    fn start_tasks(&self, listeners: Vec<(Bound, Credentials)>) {
+        let links = &self.shared.links;
+        for (listener, credentials) in listeners {
+            links.spawn(accept_forever(
+                Arc::clone(&self.shared),
+                listener,
+                credentials,
+            ));
+        }
+        links.spawn(offer_standbys(Arc::clone(&self.shared)));
+        let shared = Arc::clone(&self.shared);
+        links.spawn(async move { shared.snapshots.work().await });
+        // One task periodically reloads the main certificate files. Another reloads the separate files for dialling, if any.
+        if let Credentials::Certificates(certificates) = &self.shared.common.credentials {
+            for files in certificates.current().dialling.iter().chain([certificates]) {
+                links.spawn(Arc::clone(files).renew_forever());
+            }
+        }
     }
 }

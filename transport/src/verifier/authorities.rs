@@ -92,22 +92,27 @@ impl Authorities {
     }
 
     /// Returns the position of a CA that must be marked as revoked, and is not marked yet. That is the case if a list revokes the CA,
-    /// or if all its trusted issuers are marked. A CA can have several issuers, because they are matched by name.
+    /// or if all its trusted issuers are marked.
     ///
     /// A self-issued CA is never marked.
     fn next_to_mark_revoked(&self, lists: &[CertRevocationList<'_>]) -> Option<usize> {
         self.anchors().position(|(anchor, details)| {
-            let mut issuers = self
-                .anchors()
-                .filter(|(other, _)| *other.subject == details.issuer)
-                .peekable();
-            let are_issuers_revoked =
-                issuers.peek().is_some() && issuers.all(|(_, issuer)| issuer.is_revoked);
             let is_self_issued = *anchor.subject == details.issuer;
-            !details.is_revoked
-                && !is_self_issued
-                && (are_issuers_revoked || lists.iter().any(|list| details.is_revoked_by(list)))
+            if details.is_revoked || is_self_issued {
+                return false;
+            }
+            self.are_all_issuers_revoked(details)
+                || lists.iter().any(|list| details.is_revoked_by(list))
         })
+    }
+
+    /// Whether a CA has trusted issuers, and all of them are marked as revoked. There can be several, because they are matched by name.
+    fn are_all_issuers_revoked(&self, details: &AnchorDetails) -> bool {
+        let mut issuers = self
+            .anchors()
+            .filter(|(other, _)| *other.subject == details.issuer)
+            .peekable();
+        issuers.peek().is_some() && issuers.all(|(_, issuer)| issuer.is_revoked)
     }
 
     /// Checks that the path's trust anchor is not revoked, and that its path length constraint allows the path's intermediates.

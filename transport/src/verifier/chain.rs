@@ -92,15 +92,19 @@ impl Normalised {
             )
             .map(drop)
         });
-        // The common errors are mapped to their `rustls` variants, as the standard check would report them.
-        verified.map_err(|error| match error {
-            webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
-            webpki::Error::CertRevoked => CertificateError::Revoked.into(),
-            webpki::Error::CertExpired { .. } => CertificateError::Expired.into(),
-            webpki::Error::UnsupportedSignatureAlgorithmContext(_)
-            | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_)
-            | webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature.into(),
-            error => CertificateError::Other(OtherError(Arc::new(error))).into(),
-        })
+        verified.map_err(to_tls_error)
+    }
+}
+
+/// Maps the common errors to their `rustls` variants, as the standard check would report them.
+fn to_tls_error(error: webpki::Error) -> TlsError {
+    match error {
+        webpki::Error::UnknownIssuer => CertificateError::UnknownIssuer.into(),
+        webpki::Error::CertRevoked => CertificateError::Revoked.into(),
+        webpki::Error::CertExpired { .. } => CertificateError::Expired.into(),
+        webpki::Error::UnsupportedSignatureAlgorithmContext(_)
+        | webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_)
+        | webpki::Error::InvalidSignatureForPublicKey => CertificateError::BadSignature.into(),
+        error => CertificateError::Other(OtherError(Arc::new(error))).into(),
     }
 }

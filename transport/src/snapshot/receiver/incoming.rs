@@ -10,7 +10,7 @@ use multiraft_engine::raft::message::Envelope;
 use multiraft_engine::snapshot::SnapshotError;
 use multiraft_engine::types::NodeId;
 
-use super::table::{Receiver, Slot, SlotKey, SlotLookup, refusal_for};
+use super::table::{Receiver, SlotKey, SlotLookup, refusal_for};
 use crate::error::Error;
 use crate::snapshot::wire::{Frame, Offer, Refusal};
 
@@ -64,6 +64,17 @@ pub enum Then {
     Finish,
     /// The snapshot has arrived: deliver this `InstallSnapshot` message to the engine.
     Deliver(Envelope),
+}
+
+impl Then {
+    /// Returns the next step when a file of `file_bytes` has been received up to `offset`.
+    fn at_offset(offset: u64, file_bytes: u64) -> Self {
+        if offset == file_bytes {
+            Self::Finish
+        } else {
+            Self::Wait
+        }
+    }
 }
 
 impl Answer {
@@ -145,7 +156,7 @@ impl Incoming {
 
     fn on_offer(&mut self, offer: &Offer, now: Duration) -> Answer {
         let key = (self.ends.from, offer.group);
-        match self.find_or_reserve_slot(key, offer, now) {
+        match self.receiver.find_or_reserve_slot(key, self.id, offer, now) {
             Err(refusal) => self.refuse(refusal),
             Ok(SlotLookup::Existing { written }) => self.resume(key, written, offer),
             Ok(SlotLookup::Reserved { evicted }) => {
@@ -169,53 +180,10 @@ impl Incoming {
         }
     }
 
-    /// Looks for the offered file in the table, or reserves a slot for it.
-    fn find_or_reserve_slot(
-        &self,
-        key: SlotKey,
-        offer: &Offer,
-        now: Duration,
-    ) -> Result<SlotLookup, Refusal> {
-        let mut table = self.receiver.table.lock();
-        if table.closed {
-            return Err(Refusal::Busy);
-        }
-        let owner_id = Some(self.id);
-        let mut evicted = None;
-        if let Some(slot) = table.slots.get_mut(&key) {
-            let Some(file) = &slot.file else {
-                return Err(Refusal::Busy); // another thread works on the file
-            };
-            if slot.offer.is_same_file(offer) {
-                let written = file.written();
-                // The sender may have reached a newer term since its first offer. The delivered message carries the latest one.
-                slot.offer.term = offer.term;
-                slot.owner_id = owner_id;
-                slot.last_progress = now;
-                return Ok(SlotLookup::Existing { written });
-            }
-            evicted = table.slots.remove(&key); // the offered snapshot replaces the group's earlier one
-        } else if let Some(oldest) = table.evict_if_full(self.receiver.max_slots)? {
-            evicted = Some(oldest);
-        }
-        let reserved = Slot {
-            offer: offer.clone(),
-            file: None,
-            owner_id,
-            last_progress: now,
-        };
-        table.slots.insert(key, reserved);
-        Ok(SlotLookup::Reserved { evicted })
-    }
-
     /// Accepts an offer, and asks the sender for the bytes from `offset` on.
     fn resume(&mut self, key: SlotKey, offset: u64, offer: &Offer) -> Answer {
         self.state = TransferState::Receiving(key);
-        let then = if offset == offer.bytes {
-            Then::Finish
-        } else {
-            Then::Wait
-        };
+        let then = Then::at_offset(offset, offer.bytes);
         Answer::new(Frame::Resume { offset }, then)
     }
 
@@ -260,11 +228,7 @@ impl Incoming {
         }
         let offset = file.written();
         self.receiver.put_back(key, file, now);
-        let then = if offset == length {
-            Then::Finish
-        } else {
-            Then::Wait
-        };
+        let then = Then::at_offset(offset, length);
         Ok(Answer::new(Frame::Ack { offset }, then))
     }
 

@@ -1,9 +1,9 @@
 //! The table of partly received snapshot files, which all connections share. Each file occupies one *slot*. An *offer* is the sender's
 //! description of a file.
 //!
-//! Work on a file uses the disk and may block for a long time, so it never runs under the table's lock. A thread
-//! takes a file out of its slot to work on it, and then puts it back. The slot stays reserved meanwhile, and an offer for it is
-//! refused with `Busy`. At most one thread therefore works on a slot, and a hung disk blocks only that thread.
+//! Work on a file uses the disk and may block for a long time, so it never runs under the table's lock. A thread takes a file out of
+//! its slot to work on it, and then puts it back. The slot stays reserved meanwhile, and an offer for it is refused with `Busy`. At
+//! most one thread therefore works on a slot, and a hung disk blocks only that thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::snapshot::wire::{Offer, Refusal};
 /// The partly received snapshot files of a node.
 pub struct Receiver {
     store: Arc<dyn SnapshotStore>,
-    pub(super) max_slots: usize,
+    max_slots: usize,
     /// How long a partial file is kept without progress.
     retention: Duration,
     pub(super) table: Mutex<Table>,
@@ -29,7 +29,7 @@ pub struct Receiver {
 #[derive(Default)]
 pub(super) struct Table {
     /// Whether the receiver has shut down.
-    pub(super) closed: bool,
+    closed: bool,
     /// The id of the newest connection. Ids count up from 1.
     last_connection_id: u64,
     pub(super) slots: BTreeMap<SlotKey, Slot>,
@@ -42,11 +42,11 @@ pub(super) type SlotKey = (NodeId, GroupId);
 pub(super) struct Slot {
     pub(super) offer: Offer,
     /// The file, or `None` while a thread creates it or works on it.
-    pub(super) file: Option<Box<dyn IncomingSnapshot>>,
+    file: Option<Box<dyn IncomingSnapshot>>,
     /// The id of the connection that may append to the file, or `None` if that connection broke.
     pub(super) owner_id: Option<u64>,
     /// When the file last grew or was offered.
-    pub(super) last_progress: Duration,
+    last_progress: Duration,
 }
 
 /// The result of looking up an offer in the table.
@@ -102,6 +102,46 @@ impl Receiver {
     /// Returns the current number of partial files.
     pub fn partials(&self) -> usize {
         self.table.lock().slots.len()
+    }
+
+    /// Looks for the offered file in the table, or reserves a slot for it.
+    pub(super) fn find_or_reserve_slot(
+        &self,
+        key: SlotKey,
+        connection_id: u64,
+        offer: &Offer,
+        now: Duration,
+    ) -> Result<SlotLookup, Refusal> {
+        let mut table = self.table.lock();
+        if table.closed {
+            return Err(Refusal::Busy);
+        }
+        let owner_id = Some(connection_id);
+        let mut evicted = None;
+        if let Some(slot) = table.slots.get_mut(&key) {
+            let Some(file) = &slot.file else {
+                return Err(Refusal::Busy); // another thread works on the file
+            };
+            if slot.offer.is_same_file(offer) {
+                let written = file.written();
+                // The sender may have reached a newer term since its first offer. The delivered message carries the latest one.
+                slot.offer.term = offer.term;
+                slot.owner_id = owner_id;
+                slot.last_progress = now;
+                return Ok(SlotLookup::Existing { written });
+            }
+            evicted = table.slots.remove(&key); // the offered snapshot replaces the group's earlier one
+        } else if let Some(oldest) = table.evict_if_full(self.max_slots)? {
+            evicted = Some(oldest);
+        }
+        let reserved = Slot {
+            offer: offer.clone(),
+            file: None,
+            owner_id,
+            last_progress: now,
+        };
+        table.slots.insert(key, reserved);
+        Ok(SlotLookup::Reserved { evicted })
     }
 
     /// Creates the file for an offer, or returns `None` if the store already has that snapshot.
@@ -172,18 +212,17 @@ impl Table {
     ///
     /// A slot is *abandoned* if its connection has broken. A full table removes and returns the abandoned slot that has been idle the
     /// longest. The call fails if the table is full and no slot is abandoned.
-    pub(super) fn evict_if_full(&mut self, max_slots: usize) -> Result<Option<Slot>, Refusal> {
+    fn evict_if_full(&mut self, max_slots: usize) -> Result<Option<Slot>, Refusal> {
         if self.slots.len() < max_slots {
             return Ok(None);
         }
         let is_abandoned = |slot: &Slot| slot.owner_id.is_none() && slot.file.is_some();
-        let mut abandoned: Vec<_> = self
+        let (&oldest, _) = self
             .slots
             .iter()
             .filter(|(_, slot)| is_abandoned(slot))
-            .collect();
-        abandoned.sort_by_key(|(_, slot)| slot.last_progress);
-        let &(&oldest, _) = abandoned.first().ok_or(Refusal::Busy)?;
+            .min_by_key(|(_, slot)| slot.last_progress)
+            .ok_or(Refusal::Busy)?;
         Ok(self.slots.remove(&oldest))
     }
 }
