@@ -52,8 +52,8 @@
 //!    the connection's ephemeral source port.
 //! 3. The addresses for clients, in the same encoding, with port 0 for none. The transport only stores them, for callers that list
 //!    the members of a group.
-//! 4. An idle group may pause its heartbeats (`codec.rs`).
-//! 5. A group's preferred leader requests a leadership transfer (`codec.rs`).
+//! 4. An idle group may pause its heartbeats (`codec`).
+//! 5. A group's preferred leader requests a leadership transfer (`codec`).
 //! 6. Inquiries, and process ids.
 //! 7. A directory id after each process id. The hello of an inquiry may also have 0 in `to`, which matches any node.
 //! 8. Each end of a connection for messages sends a frame at least every 200 ms.

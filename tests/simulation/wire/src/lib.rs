@@ -6,7 +6,7 @@
 //! The modules have the paths that they have in the transport. Their types are distinct from the transport's.
 #![forbid(unsafe_code)]
 
-#[path = "../../../../transport/src/codec.rs"]
+#[path = "../../../../transport/src/codec/mod.rs"]
 pub mod codec;
 #[path = "../../../../transport/src/config/snapshots.rs"]
 #[expect(

@@ -19,14 +19,9 @@
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
-// The simulator includes this file by `#[path]`. Without these attributes, its build would look for the parts next to this file.
-#[path = "codec/decode.rs"]
 mod decode;
-#[path = "codec/encode.rs"]
 mod encode;
-#[path = "codec/fields.rs"]
 mod fields;
-#[path = "codec/refusals.rs"]
 mod refusals;
 
 use multiraft_engine::raft::message::{AppendResponse, Envelope, JoinRefusal, Message};
