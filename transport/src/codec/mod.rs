@@ -1,0 +1,111 @@
+//! Encodes and decodes Raft messages. All integers are little endian.
+//!
+//! Messages travel in frames, and one frame holds many messages. A frame has two sections:
+//! - `meta` holds each message's group, term, kind and fields, in that order.
+//! - `blocks` holds the log entries of all appends. A *block* is an encoded batch of entries. For the blocks of an append, `meta`
+//!   has only their count and lengths.
+//!
+//! The sender and the receiver are not encoded, because they are the two ends of the connection.
+//!
+//! This file has the kinds of message, and the protocol version that each one needs. The parts are:
+//! - `encode` and `decode`, which handle whole messages.
+//! - `refusals`, which has the codes for refused proposals and join requests.
+//! - `fields`, which handles integers, flags, counts and byte strings.
+//!
+//! A `put_*` function appends a value to `meta`. A `take_*` function removes one from its front, as do the functions `u8`, `u32`
+//! and `u64`. The `put_*` function for a whole message also writes its kind. The matching `take_*` function starts after the kind.
+#![cfg_attr(
+    not(test),
+    deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
+)]
+
+mod decode;
+mod encode;
+mod fields;
+mod refusals;
+
+use multiraft_engine::raft::message::{AppendResponse, Envelope, JoinRefusal, Message};
+use multiraft_engine::types::{GroupId, Term};
+
+pub use decode::decode;
+pub use encode::encode;
+pub(crate) use fields::{take_count, u32, u64};
+
+// The kinds of message. `APPEND_NO_SPACE` encodes `AppendResponse::NoRoom`, and `QUIESCE` encodes `Message::Rest`.
+const PRE_VOTE: u8 = 1;
+const PRE_VOTE_RESPONSE: u8 = 2;
+const REQUEST_VOTE: u8 = 3;
+const REQUEST_VOTE_RESPONSE: u8 = 4;
+const APPEND: u8 = 5;
+const APPEND_ACCEPTED: u8 = 6;
+const APPEND_REJECTED: u8 = 7;
+const HEARTBEAT: u8 = 8;
+const HEARTBEAT_RESPONSE: u8 = 9;
+const TIMEOUT_NOW: u8 = 10;
+const PROPOSE: u8 = 11;
+const PROPOSE_RESPONSE: u8 = 12;
+const READ_INDEX: u8 = 13;
+const READ_INDEX_RESPONSE: u8 = 14;
+const INSTALL_SNAPSHOT: u8 = 15;
+const TRANSFER_LEADERSHIP: u8 = 16;
+const PROPOSE_CONF_CHANGE: u8 = 17;
+const APPEND_STATE_MISSING: u8 = 18;
+const AM_I_MEMBER: u8 = 19;
+const REMOVED: u8 = 20;
+const JOIN: u8 = 21;
+const JOIN_REFUSED: u8 = 22;
+const APPEND_NO_SPACE: u8 = 23;
+const QUIESCE: u8 = 24;
+const WANT_LEADERSHIP: u8 = 25;
+
+/// A Raft message without its sender and receiver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Item {
+    /// The Raft group that the message belongs to.
+    pub group: GroupId,
+    /// The sender's term.
+    pub term: Term,
+    /// The message's kind and fields.
+    pub message: Message,
+}
+
+/// The first minor protocol version in which a follower reports a full disk. Version 2.4, for example, has the minor version 4.
+const NO_SPACE_SINCE_MINOR: u16 = 2;
+/// The first minor version in which an idle group may quiesce, that is, pause its heartbeats (`Message::Rest`). A follower with an
+/// older version still expects heartbeats, and may start an election.
+const QUIESCE_SINCE_MINOR: u16 = 4;
+/// The first minor version in which a group's preferred leader requests a leadership transfer.
+const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
+/// The first minor version in which a join request is refused for lack of an invitation. A joining node with an older version gets no
+/// response, and times out.
+const NOT_INVITED_SINCE_MINOR: u16 = 6;
+
+impl From<Envelope> for Item {
+    fn from(envelope: Envelope) -> Self {
+        Self {
+            group: envelope.group,
+            term: envelope.term,
+            message: envelope.message,
+        }
+    }
+}
+
+/// Whether a peer with this minor protocol version can decode a message.
+///
+/// A message that the peer cannot decode must not be sent, because the peer would close the connection that all groups share.
+/// Dropping it is safe: a leader that gets no response retries after a heartbeat.
+pub fn is_known(message: &Message, minor: u16) -> bool {
+    let since = match message {
+        Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => NO_SPACE_SINCE_MINOR,
+        Message::Rest { .. } => QUIESCE_SINCE_MINOR,
+        Message::WantLeadership => WANT_LEADERSHIP_SINCE_MINOR,
+        Message::JoinRefused(JoinRefusal::NotInvited) => NOT_INVITED_SINCE_MINOR,
+        _ => 0, // every version knows the other messages
+    };
+    minor >= since
+}
+
+/// Returns the approximate size of a message in bytes, including its blocks. The queue limits count this size.
+pub fn weight(message: &Message) -> usize {
+    64 + message.payload_bytes() // 64 is a flat estimate for the fields
+}
