@@ -6,6 +6,15 @@
 //! [`Group`] is one replica of a Raft group. It holds a [`Leader`] while it leads. "Raft §" cites the Raft paper, and "thesis §"
 //! cites Ongaro's dissertation. An **append** is an `AppendEntries` message.
 //!
+//! This file has the state, and the start of a term.
+//!
+//! | Part | Subject |
+//! |---|---|
+//! | `leader/tick.rs` | The timers, and the quorum check |
+//! | `leader/heartbeats.rs` | Heartbeats and their responses |
+//! | `leader/reservations.rs` | The limit on the bytes of unapplied proposals |
+//! | `leader/scan.rs` | The search for configuration changes in the log after a restart |
+//!
 //! A configuration change takes effect when it is applied. From its append until then, it is **pending**.
 //! `pending_configuration` returns the index of that change, and the configuration that will result (`next`).
 //!
@@ -15,22 +24,22 @@
 //! - Each group has a **preferred leader**, so that the leaders spread evenly over the nodes ([`super::extensions::placement`]).
 //! - A **quorum recovery** lets an operator shrink a group that has lost its quorum to the members that remain, which are the
 //!   **survivors** ([`super::extensions::recovery`]).
-//! - An idle group **quiesces**: its leader stops sending heartbeats ([`super::extensions::quiescence`]).
+
+mod heartbeats;
+mod reservations;
+mod scan;
+mod tick;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use litemap::LiteMap;
 
-use super::effects::{Refusal, Source};
 use super::extensions::joining::JoinRound;
-use super::extensions::removal::RemovalNotices;
 use super::message::JoinRequest;
 use super::progress::{Progress, Wanted};
-use super::quorum::{VoteResult, joint_vote};
-use super::read_index::{ReadMode, ReadRounds};
-use super::rpc::Rpc;
-use super::{Group, Limits, OnRemoval, Role};
+use super::read_index::ReadRounds;
+use super::{Group, OnRemoval, Role};
 use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
@@ -103,48 +112,6 @@ pub struct Leader {
 }
 
 impl Leader {
-    /// Reserves `bytes` of the limit for unapplied proposals, after releasing the applied ones.
-    ///
-    /// Any proposal fits while nothing is reserved, so that a proposal larger than the limit is not refused forever.
-    /// An empty proposal always fits.
-    pub(super) fn reserve_bytes(
-        &mut self,
-        applied: Index,
-        bytes: usize,
-        limit: usize,
-    ) -> Result<(), Refusal> {
-        self.release_reservations(applied);
-        if self.reserved_bytes > 0 && bytes > 0 && self.reserved_bytes + bytes > limit {
-            return Err(Refusal::Busy);
-        }
-        self.reserved_bytes += bytes;
-        self.unassigned_bytes = bytes;
-        Ok(())
-    }
-
-    /// Releases the reservations of the proposals up to `applied`.
-    pub(super) fn release_reservations(&mut self, applied: Index) {
-        while let Some(&(_, bytes)) = self
-            .reservations
-            .front()
-            .filter(|(index, _)| *index <= applied)
-        {
-            self.reservations.pop_front();
-            self.reserved_bytes -= bytes;
-        }
-    }
-
-    /// Returns the total size of the unapplied proposals.
-    pub(super) fn reserved_bytes(&self) -> usize {
-        self.reserved_bytes
-    }
-
-    /// Assigns the last reservation to the entry at `index`.
-    pub(super) fn assign_reservation(&mut self, index: Index) {
-        let bytes = std::mem::take(&mut self.unassigned_bytes);
-        self.reservations.push_back((index, bytes));
-    }
-
     /// Schedules an append for each of these peers. It is sent only if the peer lacks entries.
     pub(super) fn schedule_entries(&mut self, peers: &BTreeSet<NodeId>) {
         for id in peers {
@@ -152,29 +119,6 @@ impl Leader {
                 peer.schedule(Wanted::Entries);
             }
         }
-    }
-
-    /// Returns whether appends can replace the heartbeats that are due. `last` is the log's last index. All of these must hold:
-    ///
-    /// - The log has grown since heartbeats were last due, and each peer was sent all of it.
-    /// - Heartbeats are skipped for at most a quarter of an election timeout. An append is a slower sign of life: it may queue behind
-    ///   other data, and its response waits for a disk.
-    /// - No read waits, and reads use no lease (`ReadMode::Index`). Waiting reads and leases both need heartbeat responses.
-    fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
-        let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
-        // The count restarts from zero unless these heartbeats are skipped too.
-        let skipped_ticks =
-            std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
-        let was_sent_whole_log = |peer: &Progress| peer.next > last && !peer.is_paused();
-        let is_skipped = has_grown
-            && skipped_ticks <= limits.election_ticks / 4
-            && limits.reads == ReadMode::Index
-            && !self.reads.has_open_round()
-            && self.peers.values().all(was_sent_whole_log);
-        if is_skipped {
-            self.skipped_heartbeat_ticks = skipped_ticks;
-        }
-        is_skipped
     }
 
     /// Frees the memory of empty queues.
@@ -266,205 +210,5 @@ impl Group {
         if let Role::Leader(leader) = &mut self.role {
             leader.is_leaving = loses_vote && self.limits.on_removal == OnRemoval::StepDown;
         }
-    }
-
-    /// Scans the log for pending configuration changes after a restart. `source` reads the entries from the disk.
-    ///
-    /// A restarted replica does not know which of its unapplied entries are configuration changes. Most replicas find out as they apply
-    /// the entries. These five need to know earlier, and run the scan:
-    ///
-    /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
-    /// - A replica that a peer has notified of its removal.
-    /// - A replica whose state machine cannot apply entries, but which may have to lead for a while ([`super::extensions::refill`]).
-    /// - A replica that must acknowledge entries, and whose log may hold an uncommitted change. Its acknowledgement could commit the
-    ///   removal of the last voter that has the state machine's data.
-    /// - A voter that may have to issue a *barrier* in place of the leader ([`super::extensions::barrier`]).
-    ///
-    /// A barrier is a committed index that a new replica requests. The replica's log is empty, so it uses the barrier instead to judge
-    /// whether a candidate is up to date.
-    pub(super) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
-        if !self.log.has_unscanned_entries() {
-            return;
-        }
-        let is_leader = matches!(self.role, Role::Leader(_));
-        // A barrier normally comes from the leader, and needs the confirmation of a quorum that excludes the new replica. There may be no
-        // such quorum if the group has no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every
-        // quorum then issues the barrier. It needs no confirmation, because nothing can have been committed without it.
-        let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
-        let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
-            && self.configuration.is_in_every_quorum(self.node);
-        let has_unchecked_removal_notice = self
-            .lifecycle
-            .removal_notices()
-            .is_some_and(RemovalNotices::needs_log_scan);
-        let may_lead_without_state = self.cannot_apply() && self.may_lead();
-        let is_needed = is_leader
-            || has_unchecked_removal_notice
-            || may_lead_without_state
-            || self.must_scan_before_acknowledging()
-            || may_issue_barrier;
-        // The scan reads all unapplied entries, so they must all be readable. `unreadable` is the last index whose read has failed.
-        let can_scan = self.log.unreadable() <= self.log.applied();
-        if !is_needed || !can_scan {
-            return;
-        }
-        if let Err(error) = self.log.scan_for_conf_changes(source) {
-            self.on_read_error(&error, self.log.applied().next());
-            return;
-        }
-        self.update_is_leaving();
-        self.maybe_commit(); // a leader's commits have waited for the scan
-    }
-
-    /// Runs the leader's timers: the quorum check once per election timeout, and the heartbeats. The leader also steps down if its
-    /// disk is stuck, which means that a log write has been pending for too long.
-    pub(super) fn on_leader_tick(&mut self) {
-        self.election.leaderless_ticks = 0;
-        self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
-        self.election.elapsed += 1;
-        if self.election.elapsed >= self.limits.election_ticks {
-            self.election.elapsed = 0;
-            let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
-            // A recovery has no quorum to check. It needs every survivor instead.
-            let steps_down = if self.is_recovering() {
-                self.has_silent_survivor()
-            } else {
-                lacks_quorum
-            };
-            if steps_down {
-                self.become_follower(self.hard_state.term, None); // thesis §6.2
-                return;
-            }
-            if let Role::Leader(leader) = &mut self.role {
-                leader.transferee = None; // the transfer has timed out (thesis §3.10)
-            }
-        }
-        if self.has_stuck_disk() {
-            self.become_follower(self.hard_state.term, None);
-            return;
-        }
-        // After a quorum recovery, commits wait until the read lease of any former leader has ended.
-        let was_waiting_for_lease_end = self.awaits_lease_end();
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        leader.ticks += 1;
-        if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
-            // The older sample advances, so witnesses may now be sent entries that have waited for a lagging voter.
-            leader.recent_last_indexes = [leader.recent_last_indexes[1], self.log.last()];
-            leader.schedule_entries(&self.configuration.witnesses);
-        }
-        leader.heartbeat_elapsed += 1;
-        if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
-            leader.heartbeat_elapsed = 0;
-            let is_skipped = leader.try_skip_heartbeats(self.log.last(), &self.limits);
-            if self.maybe_quiesce() {
-                return;
-            }
-            if !is_skipped {
-                self.send_heartbeats();
-            }
-        }
-        if was_waiting_for_lease_end {
-            self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
-        }
-        // The periodic work of the extensions.
-        self.prune_term_marks();
-        self.record_incarnations();
-        self.maybe_leave_joint();
-        self.advance_recovery();
-        self.transfer_if_unable_to_apply();
-    }
-
-    /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
-    ///
-    /// The leader removes the other members one by one. The result turns false as soon as the survivors are a quorum of the members
-    /// that are left (`recovery_commit_limit` is then `None`). Check-quorum must apply again from then on. A leader that lost a survivor
-    /// would otherwise never step down, and would prevent another recovery.
-    pub(super) fn is_recovering(&self) -> bool {
-        let Role::Leader(leader) = &self.role else {
-            return false;
-        };
-        let survivors = leader.survivors.as_ref();
-        survivors.is_some_and(|survivors| self.recovery_commit_limit(survivors).is_some())
-    }
-
-    /// Whether check-quorum applies. Even if the settings disable it, it applies while a configuration change is pending. Without
-    /// that rule, this could happen:
-    ///
-    /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
-    /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
-    fn needs_quorum_check(&self) -> bool {
-        self.limits.check_quorum || self.pending_configuration().is_some()
-    }
-
-    /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
-    ///
-    /// A voter's responses do not count if a pending change takes its vote away, and it has also declined this leader's snapshot.
-    /// Its node may then have replaced the replica with an empty one already. An empty replica responds, but acknowledges no entries.
-    fn check_quorum_active(&mut self) -> bool {
-        let pending = self.pending_configuration();
-        let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
-        let Role::Leader(leader) = &mut self.role else {
-            return false;
-        };
-        let node = self.node;
-        // The check is tallied like an election: an active member votes `Some(true)`, and any other member `Some(false)`.
-        let is_active = |id| {
-            let peer = leader.peers.get(&id);
-            let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
-            Some(id == node || counted.is_some_and(|peer| peer.recent_active))
-        };
-        let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
-        for (_, peer) in &mut leader.peers {
-            peer.recent_active = false;
-        }
-        has_quorum
-    }
-
-    /// Sends a round of heartbeats. Each commit index is capped at the peer's match index, beyond which the logs may differ.
-    pub(super) fn send_heartbeats(&mut self) {
-        let commit = self.log.commit();
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        let read_round = leader.reads.next_round();
-        if self.limits.reads != ReadMode::Index {
-            // A read lease is measured from the time at which its heartbeat round was sent.
-            leader
-                .reads
-                .note_time(self.driver.now, self.limits.election_ticks);
-        }
-        let mut peers = std::mem::take(&mut leader.peers); // moved out for the loop, because `send` borrows all of `self`
-        for (&to, peer) in &mut peers {
-            let commit = commit.min(peer.matched);
-            peer.on_commit_sent(commit);
-            self.send(to, Rpc::Heartbeat { commit, read_round });
-        }
-        if let Role::Leader(leader) = &mut self.role {
-            leader.peers = peers;
-        }
-    }
-
-    /// Records that the peer is alive, and counts its response for the pending reads.
-    pub(super) fn on_heartbeat_response(&mut self, from: NodeId, read_round: u64) {
-        if self.is_quiesced() {
-            return; // a late response: the peer gets a new heartbeat when the group wakes
-        }
-        let last = self.log.last();
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        let Some(peer) = leader.peers.get_mut(&from) else {
-            return;
-        };
-        peer.on_response(leader.ticks); // marks the peer as active
-        peer.on_heartbeat_response(last);
-        // A heartbeat round closes once a quorum has responded. A voter that responds to an open round is thus among the fastest.
-        if leader.reads.counts_for_oldest_round(read_round) && self.configuration.votes(from) {
-            leader.fastest_voter = Some(from);
-        }
-        leader.reads.on_heartbeat_response(from, read_round);
-        self.advance_reads();
     }
 }

@@ -20,7 +20,7 @@
 //! | Step | Subject | Files | Source |
 //! |---|---|---|---|
 //! | 1 | Inputs, effects and messages | `effects.rs`, `rpc.rs` | |
-//! | 2 | A replica's state, and the rules of terms | This file, `terms.rs` | Raft §5.1, Figure 2 |
+//! | 2 | A replica's state, and the rules of terms | This file, `group/`, `terms.rs` | Raft §5.1, Figure 2 |
 //! | 3 | Elections | `timers.rs`, `candidate.rs`, `quorum.rs`, `leader.rs` | Raft §5.2, §5.4.1 |
 //! | 4 | Log replication | `proposals.rs`, `replicate.rs`, `progress.rs`, `follower.rs`, `log.rs` | Raft §5.3, §5.4.2 |
 //! | 5 | Persistence | `persistence.rs` | Thesis §3.8 |
@@ -48,6 +48,7 @@ pub mod effects;
 pub(crate) mod extensions;
 #[cfg_attr(doc, doc(hidden))]
 pub mod follower;
+mod group;
 mod invariants;
 #[cfg_attr(doc, doc(hidden))]
 pub mod leader;
@@ -77,38 +78,23 @@ mod transfer;
 use std::sync::Arc;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
 
 pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
 pub use crate::compat::raft_paths::*;
 
 use self::candidate::Candidate;
-use self::effects::{Effects, Input, Refusal, Source};
-use self::extensions::barrier::Barrier;
+use self::effects::{Effects, Input, Source};
 use self::extensions::formats::NodeFormat;
 use self::extensions::history::History;
-use self::extensions::incarnation::Identity;
-use self::extensions::quarantine::Quarantine;
 use self::extensions::quiescence::Quiescence;
 use self::leader::Leader;
 use self::lifecycle::Lifecycle;
 use self::log::RaftLog;
 use self::membership::{Configuration, Membership};
-use self::message::{AppendResponse, Envelope};
 use self::persistence::Writes;
-use self::progress::Progress;
-use self::read_index::ReadMode;
-use self::rpc::Rpc;
-use self::terms::MAX_TERM;
 use self::timers::ElectionTimer;
-use crate::compat::messages;
-use crate::description::{Description, Standing};
-use crate::small_queue::SmallQueue;
-use crate::traits::{Room, StoredGroup};
+use crate::traits::Room;
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
-
-/// The preferred leader's first election timeout after a restart. It gives the peers just enough time to start.
-const RESTART_ELECTION_TICKS: std::ops::Range<u32> = 3..6;
 
 /// A replica's role in its current term (Raft §5.1), with the state that only this role needs.
 #[derive(Debug)]
@@ -216,136 +202,6 @@ struct Driver {
 }
 
 impl Group {
-    /// Creates a replica from its stored state. The replica starts as a follower (Raft §5.2).
-    ///
-    /// - `own` identifies this node and its data directory.
-    /// - `stored` has the hard state and the log.
-    /// - `description` has the stored membership, and the replica's `standing`: whether it is a member, joining or quarantined.
-    ///   The value for "quarantined" is [`Standing::Lost`].
-    /// - `applied` is the last index that the state machine has applied.
-    /// - `is_preferred_leader` makes the replica campaign at once if the group has never had a leader.
-    /// - `seed` determines all random choices, such as election timeouts.
-    pub fn restore(
-        own: Identity,
-        stored: &StoredGroup,
-        description: Description,
-        applied: Index,
-        limits: impl Into<Arc<Limits>>,
-        is_preferred_leader: bool,
-        seed: u64,
-    ) -> Self {
-        let limits = limits.into();
-        let mut log = RaftLog::restore(stored, applied, limits.cache_bytes, limits.apply_rule);
-        let Description {
-            standing,
-            is_witness,
-            mut membership,
-        } = description;
-        let stored_barrier = membership.stored_barrier();
-        let history = History::restore(&mut membership, seed, own.incarnation);
-        let mut rng = SmallRng::seed_from_u64(seed);
-        // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
-        let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
-        let is_quarantined = standing == Standing::Lost || hard_state.is_none();
-        let hard_state = hard_state.unwrap_or_default();
-        let mut lifecycle = Lifecycle::default();
-        // A quarantined or joining replica is no member yet, and needs a barrier. The random number identifies its request for one.
-        // Only a joining replica may reuse a barrier that it has stored before the restart.
-        if is_quarantined {
-            lifecycle.await_membership(
-                Barrier::new(rng.random(), None),
-                Some(Quarantine::default()),
-            );
-        } else if standing == Standing::Joining {
-            lifecycle.await_membership(Barrier::new(rng.random(), stored_barrier), None);
-        }
-        if lifecycle.is_member() {
-            // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
-            // 1. A single voter adds a peer that has no state yet, and crashes.
-            // 2. After the restart it regards the entry as uncommitted, and needs the peer's acknowledgement.
-            // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
-            log.commit_to(membership.index.min(log.last()));
-        } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // The replica is joining or quarantined. Its state machine's data is unusable, so nothing is applied until a snapshot arrives.
-            //
-            // The condition exempts a replica that was stored as quarantined and has log entries. Its disk was restored from an older
-            // copy, so its state machine's data is old, but still matches the log.
-            log.mark_state_lost();
-        }
-        let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
-        let mut group = Self {
-            id: stored.group,
-            node: own.node,
-            incarnation: own.incarnation,
-            limits: Arc::clone(&limits),
-            hard_state: HardState {
-                commit: log.commit(),
-                ..hard_state
-            },
-            log,
-            role: Role::Follower,
-            leader: None,
-            matched: (Term::ZERO, Index::ZERO),
-            configuration: Arc::new(membership.configuration()),
-            is_witness,
-            applied_conf_index: membership.index,
-            membership: Arc::new(membership),
-            election: ElectionTimer {
-                // With read leases, a follower promises its leader to grant no vote during one election timeout. `promise_elapsed` is
-                // the age of that promise in ticks. Promises are not stored, so a restart counts as a new promise.
-                // A replica in term 0 has never had a leader, so its promise starts as expired.
-                promise_elapsed: if hard_state.term == Term::ZERO {
-                    limits.election_ticks
-                } else {
-                    0
-                },
-                campaigns_first: is_preferred_leader,
-                ..ElectionTimer::default()
-            },
-            writes: Writes {
-                hard_state,
-                last_number: 0,
-                pending: SmallQueue::default(),
-            },
-            driver: Driver {
-                now: Moment::UNKNOWN,
-                log_space: Room::Free,
-                apply_bytes: limits.apply_bytes,
-            },
-            rng,
-            failed_reads: 0,
-            forwarded_bytes: 0,
-            effects: None,
-            lifecycle,
-            history,
-            quiescence: Quiescence::default(),
-            format: NodeFormat {
-                supported: own.format,
-                retry_ticks: 0,
-            },
-            transferred_away_in: Term::ZERO,
-            membership_request_elapsed: 0,
-            is_new_initial_member,
-            #[cfg(feature = "scenarios")]
-            has_blank_voters: false,
-        };
-        group.reset_election_timer();
-        // The preferred leader may campaign early after a restart, under three conditions:
-        // - Pre-vote and check-quorum are on, so the campaign cannot depose a working leader.
-        // - `election_priority` is 0. A higher value asks this replica to campaign later than others.
-        // - Reads use no leases (`ReadMode::Index`). With leases, the restarted peers would refuse to vote this early.
-        let may_campaign_early = limits.pre_vote
-            && limits.check_quorum
-            && limits.election_priority == 0
-            && limits.reads == ReadMode::Index;
-        if is_preferred_leader && hard_state.term > Term::ZERO && may_campaign_early {
-            // After a restart of all nodes, the short timeout elects a leader quickly, and spreads the leaders over the nodes.
-            // If only this node was down, the pre-vote fails and shows the leader that the node is back.
-            group.election.timeout = group.rng.random_range(RESTART_ELECTION_TICKS);
-        }
-        group
-    }
-
     /// Advances the replica by one input. The resulting work accumulates until [`Group::take_effects`] is called.
     pub fn step(&mut self, input: Input) {
         let (term, commit) = (self.hard_state.term, self.log.commit());
@@ -378,32 +234,6 @@ impl Group {
         }
         assert!(term <= self.hard_state.term, "term went back"); // Raft §5.1
         assert!(commit <= self.log.commit(), "commit index went back"); // Raft §5.3
-    }
-
-    /// Sets the clock, as [`Input::Time`] does.
-    pub(crate) fn set_time(&mut self, now: Moment) {
-        self.driver.now = now.max(self.driver.now);
-    }
-
-    /// Sets whether the node's log has free space for new entries.
-    pub(crate) fn set_log_space(&mut self, log_space: Room) {
-        self.driver.log_space = log_space;
-    }
-
-    /// Sets whether the state machine's queue accepts more entries of this group.
-    pub fn set_may_apply(&mut self, may_apply: bool) {
-        self.driver.apply_bytes = if may_apply {
-            self.limits.apply_bytes
-        } else {
-            0
-        };
-    }
-
-    /// Returns the bytes queued for the state machine, and whether more committed entries are ready and fit into
-    /// `limits.apply_bytes`.
-    pub(crate) fn apply_backlog(&self) -> (usize, bool) {
-        let has_more = self.log.has_committed(self.limits.apply_bytes);
-        (self.log.applying_bytes(), has_more)
     }
 
     /// Returns the work that all steps since the last call have caused. `source` supplies stored entries and snapshots.
@@ -442,81 +272,6 @@ impl Group {
         self.effects.take()
     }
 
-    /// Returns the current term, vote and commit index, which may not be durable yet.
-    pub fn hard_state(&self) -> HardState {
-        HardState {
-            commit: self.log.commit(),
-            ..self.hard_state
-        }
-    }
-
-    /// Returns the term and vote that the node keeps after it deletes the replica.
-    pub(crate) fn retained_hard_state(&self) -> HardState {
-        HardState {
-            commit: Index::ZERO,
-            ..self.hard_state
-        }
-    }
-
-    /// Returns the current term, which is the latest that this replica has seen.
-    pub fn term(&self) -> Term {
-        self.hard_state.term
-    }
-
-    /// Returns the candidate that this replica has voted for in the current term.
-    pub fn vote(&self) -> Option<NodeId> {
-        self.hard_state.vote
-    }
-
-    /// Returns the leader of the current term, if it is known.
-    pub fn leader(&self) -> Option<NodeId> {
-        self.leader
-    }
-
-    /// Returns the replica's role.
-    pub fn role(&self) -> RoleName {
-        match self.role {
-            Role::Follower => RoleName::Follower,
-            Role::PreCandidate(_) => RoleName::PreCandidate,
-            Role::Candidate(_) => RoleName::Candidate,
-            Role::Leader(_) => RoleName::Leader,
-        }
-    }
-
-    /// Returns the replica's log.
-    pub fn log(&self) -> &RaftLog {
-        &self.log
-    }
-
-    /// Returns the sets of voters and learners, as of the last applied configuration change.
-    pub fn configuration(&self) -> &Configuration {
-        &self.configuration
-    }
-
-    /// Returns the id of this replica's node.
-    pub fn node(&self) -> NodeId {
-        self.node
-    }
-
-    /// Returns the group's members, as of the last applied configuration change.
-    pub fn membership(&self) -> &Membership {
-        &self.membership
-    }
-
-    /// Returns [`Self::membership`] as a shared pointer, which avoids a copy.
-    pub fn shared_membership(&self) -> Arc<Membership> {
-        Arc::clone(&self.membership)
-    }
-
-    /// Returns the replication progress of each peer, by ascending id. The iterator is empty unless this replica leads.
-    pub fn progress(&self) -> impl Iterator<Item = (NodeId, &Progress)> {
-        let peers = match &self.role {
-            Role::Leader(leader) => Some(&leader.peers),
-            Role::Follower | Role::PreCandidate(_) | Role::Candidate(_) => None,
-        };
-        peers.into_iter().flatten().map(|(&id, peer)| (id, peer))
-    }
-
     /// Handles the state machine's progress, and resumes the work that waited for it.
     fn on_applied(&mut self, index: Index) {
         // A stored entry is *unscanned* after a restart, until it is applied or has been checked for a configuration change.
@@ -547,100 +302,5 @@ impl Group {
             // Appends to witnesses wait for the voters with data, so they may have been waiting for this peer.
             leader.schedule_entries(&self.configuration.witnesses);
         }
-    }
-
-    /// Becomes a follower in `term`. A newer term clears the vote (Raft §5.1).
-    fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
-        assert!(
-            term >= self.hard_state.term,
-            "a replica follows no earlier term"
-        );
-        self.end_leadership();
-        if term > self.hard_state.term {
-            self.hard_state.term = term;
-            self.hard_state.vote = None;
-        }
-        let was_follower = matches!(self.role, Role::Follower);
-        self.role = Role::Follower;
-        self.set_leader(leader);
-        // A candidate's newer term alone does not reset a follower's timer. Only a granted vote does (Raft Figure 2). Otherwise:
-        // 1. In a group of two, the member with the shorter log has the shorter timeout.
-        // 2. It is refused, and campaigns again in a newer term.
-        // 3. Each new term resets the timer of the member with the longer log, so no leader is ever elected.
-        if !was_follower || leader.is_some() {
-            self.reset_election_timer();
-        }
-    }
-
-    /// Cleans up before a leader steps down: wakes quiesced peers, and refuses the pending reads so that their clients retry.
-    fn end_leadership(&mut self) {
-        self.wake_peers(|_, _| true); // selects all peers
-        let Role::Leader(leader) = &mut self.role else {
-            return;
-        };
-        // A transfer is recorded in `transferred_away_in`, which keeps this replica from asking for the leadership back.
-        // Two kinds of transfer are not recorded:
-        // - The target has requested the transfer, in order to spread the leaders over the nodes (`preferred_transferee` is set).
-        // - This replica has had to give up the leadership, because it cannot apply entries.
-        let has_transferred_leadership = leader.timeout_now_sent
-            && leader.transferee.is_some()
-            && leader.preferred_transferee.is_none();
-        for reader in leader.reads.take_all() {
-            self.respond_to_read(reader, Err(Refusal::NoLeader));
-        }
-        if has_transferred_leadership && !self.cannot_apply() {
-            self.transferred_away_in = self.hard_state.term;
-        }
-    }
-
-    fn set_leader(&mut self, leader: Option<NodeId>) {
-        let is_leader = matches!(self.role, Role::Leader(_));
-        assert_eq!(
-            leader == Some(self.node),
-            is_leader,
-            "only a leader names itself"
-        );
-        self.election.is_leader_down = false;
-        self.leader = leader;
-        self.effects().leader = Some((self.hard_state.term, leader));
-    }
-
-    fn effects(&mut self) -> &mut Effects {
-        self.effects.get_or_insert_default()
-    }
-
-    fn envelope(&self, to: NodeId, term: Term, rpc: Rpc) -> Envelope {
-        let (message, term) = messages::encode(rpc, term, self.effects.as_deref());
-        Envelope {
-            group: self.id,
-            from: self.node,
-            to,
-            term,
-            incarnation: 0, // the receiving transport fills this in
-            message,
-        }
-    }
-
-    /// Sends a message without waiting for the disk. The message must not depend on a pending write.
-    fn send(&mut self, to: NodeId, rpc: Rpc) {
-        self.send_in_term(to, self.hard_state.term, rpc);
-    }
-
-    /// Sends a message with a term other than the current one, as a pre-vote requires.
-    fn send_in_term(&mut self, to: NodeId, term: Term, rpc: Rpc) {
-        let envelope = self.envelope(to, term, rpc);
-        self.effects().send.push(envelope);
-    }
-
-    /// Sends a message once all of this replica's changes so far are durable, including those not yet in a write (thesis §3.8).
-    fn send_when_durable(&mut self, to: NodeId, rpc: Rpc) {
-        let envelope = self.envelope(to, self.hard_state.term, rpc);
-        self.effects().send_when_durable.push(envelope);
-    }
-
-    /// Acknowledges that the log matches the leader's up to `last`.
-    fn acknowledge_up_to(&mut self, leader: NodeId, last: Index) {
-        let response = AppendResponse::Accepted { last };
-        self.send_when_durable(leader, Rpc::AppendEntriesResponse(response));
     }
 }

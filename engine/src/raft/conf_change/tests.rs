@@ -1,6 +1,7 @@
 //! Tests of simple and joint changes, of their refusal, and of the recorded incarnations (data directory ids).
 
 use super::*;
+use crate::raft::membership::{MAX_MEMBERS, Member, MemberRole, Membership, MembershipError};
 
 const AUTO: Transition = Transition::Auto;
 const IMPLICIT: Transition = Transition::Implicit;

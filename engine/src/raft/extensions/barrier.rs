@@ -26,6 +26,13 @@
 //! In step 4, suppose that K's last applied configuration change is at index 5, and that J's barrier is at index 20. J then refuses K.
 //! The rules in the table end when the replica installs a snapshot. Raft's limit of one vote per term applies throughout.
 //!
+//! This file has the joining replica's side.
+//!
+//! | Part | Subject |
+//! |---|---|
+//! | `barrier/issue.rs` | The response to a request, also in a group whose quorum needs the joining replica |
+//! | `barrier/readiness.rs` | The configuration changes that a leader refuses because no barrier could be issued |
+//!
 //! # Restarts
 //!
 //! A joining replica keeps its barrier in memory, and requests a new one after a restart.
@@ -38,24 +45,15 @@
 //!
 //! A replica that may have lost votes or entries is [quarantined](super::quarantine), and never votes. It also requests a barrier,
 //! which lets it recognize outdated reports that the group has removed it. `Group::is_joining` is true for such a replica too.
-//!
-//! # A barrier without a quorum
-//!
-//! Suppose that a group grows directly from {A} to {A, B}. No quorum excludes B, so none can confirm B's barrier. However, A is part
-//! of every quorum, so A knows every committed configuration change. A therefore **issues** a barrier on its own, whether or not it
-//! leads. The barrier's index is that of A's last applied configuration change. The barrier's term is that of A's last committed entry.
-//!
-//! If no voter is part of every quorum, barriers need a quorum of replicas that can already vote. A leader refuses a configuration
-//! change that would leave no such quorum.
 
+mod issue;
+mod readiness;
+
+use crate::raft::Group;
 use crate::raft::effects::Snapshot;
 use crate::raft::lifecycle::Votes;
-use crate::raft::membership::{Configuration, Membership};
-use crate::raft::progress::Progress;
-use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
-use crate::raft::read_index::Reader;
+use crate::raft::membership::Membership;
 use crate::raft::rpc::Rpc;
-use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// The barrier of a joining or quarantined replica, and the state of the request for it.
@@ -116,25 +114,6 @@ impl Membership {
     }
 }
 
-impl Configuration {
-    /// Whether the voters that satisfy `is_included` form a quorum. A joint configuration needs a majority in both of its `halves`,
-    /// the new voters and the old ones.
-    pub(crate) fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
-        joint_vote(self.halves(), |id| Some(is_included(id))) == VoteResult::Won
-    }
-
-    /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
-    /// old voters are considered, because a candidate may still use the previous configuration.
-    pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
-        let considered_voters = if self.is_joint() {
-            &self.outgoing
-        } else {
-            &self.voters
-        };
-        majority_vote(considered_voters, |id| Some(id != node)) != VoteResult::Won
-    }
-}
-
 impl Group {
     /// Returns the barrier of a joining or quarantined replica, once it has one.
     pub(in crate::raft) fn barrier(&self) -> Option<(Term, Index)> {
@@ -159,27 +138,6 @@ impl Group {
         };
         for node in nodes {
             self.send(node, Rpc::BarrierRequest { nonce });
-        }
-    }
-
-    /// Handles a barrier request in the first of these ways that applies:
-    ///
-    /// 1. A replica that is part of every quorum issues a barrier on its own.
-    /// 2. A leader confirms its commit index as for a read, with a quorum that does not include the sender.
-    /// 3. Any other replica refuses: it responds without an index.
-    pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
-        if self.issue_barrier_without_quorum(from, nonce) {
-            return;
-        }
-        // The sender repeats its request with the same nonce, so a leader queues at most one read for it.
-        let reader = Reader {
-            from,
-            request: nonce,
-        };
-        if !matches!(self.role, Role::Leader(_)) {
-            self.send(from, Rpc::BarrierResponse { nonce, index: None });
-        } else if !self.is_read_queued(reader) {
-            self.read_at_leader(reader);
         }
     }
 
@@ -246,92 +204,6 @@ impl Group {
                     || self.configuration.votes(candidate)
             }
         }
-    }
-
-    /// Sends the voter `to` a barrier that no quorum has confirmed, if this replica is part of every quorum. Returns whether it did.
-    ///
-    /// This replica must also be part of every quorum of each configuration that is in its log but not yet applied. Otherwise:
-    ///
-    /// 1. This replica appends the addition of a third voter, and fails.
-    /// 2. The other two commit that change and further entries.
-    /// 3. This replica returns, and issues a barrier that precedes those entries.
-    fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
-        // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
-        let is_proven_member = self.membership.index > Index::ZERO && !self.is_joining();
-        let may_issue = is_proven_member
-            // The group records the id of each member's data directory (its incarnation). With another id, entries may be lost.
-            && !self.group_has_other_incarnation()
-            && self.configuration.votes(to)
-            && self.configuration.is_in_every_quorum(self.node)
-            // After a restart, the unapplied changes are unknown until the log has been scanned.
-            && !self.log.has_unscanned_entries()
-            // Each item is the index of an unapplied change, and the configuration after it.
-            && self
-                .logged_configurations()
-                .all(|it| it.1.is_in_every_quorum(self.node));
-        let commit_term = self.log.term(self.log.commit());
-        let Some(term) = commit_term.filter(|_| may_issue) else {
-            return false;
-        };
-        // The barrier's index is that of the last applied configuration change. Its term travels as the term of the message.
-        let index = Some(self.membership.index);
-        self.send_in_term(to, term, Rpc::BarrierResponse { nonce, index });
-        true
-    }
-
-    /// Whether this leader knows that `voter`, a voter of `configuration`, is *ready*: it can vote without a further barrier.
-    ///
-    /// These voters are ready:
-    ///
-    /// - The leader itself.
-    /// - A peer that has replicated the change that added it.
-    /// - A witness whose latest join request says that it has a barrier, if it is the only voter that `configuration` adds.
-    ///
-    /// The witness's request may be a stale one, from an earlier replica on the same node. The present replica then still needs a
-    /// barrier. The witness must be the only new voter, so that the existing voters remain able to confirm that barrier.
-    fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
-        let Role::Leader(leader) = &self.role else {
-            return false;
-        };
-        // Test scenarios can add voters that skip the joining protocol.
-        #[cfg(feature = "scenarios")]
-        if self.has_blank_voters {
-            return true;
-        }
-        let added_voters = configuration.voters.difference(&self.configuration.voters);
-        let is_only_added_voter = added_voters.eq([&voter]);
-        let is_witness = configuration.witnesses.contains(&voter);
-        let progress = leader.peers.get(&voter);
-        let join_round = leader.join_rounds.get(&voter); // the leader's record of the node's join request
-        let has_reported_barrier = join_round.is_some_and(|round| !round.lacks_barrier);
-        voter == self.node
-            || progress.is_some_and(Progress::holds_own_addition)
-            || (is_witness && is_only_added_voter && has_reported_barrier)
-    }
-
-    /// Whether each new voter can get its barrier, both while the change to `next` is pending and afterwards.
-    ///
-    /// A change that leaves the voters as they are is always allowed. Any other change must meet three conditions
-    /// (`is_known_ready_to_vote` defines *ready*):
-    ///
-    /// 1. The present configuration has a quorum of ready voters. A voter that is part of every quorum is not enough here, because the
-    ///    pending change may keep it from issuing barriers on its own (`issue_barrier_without_quorum`).
-    /// 2. `next` has a ready voter with data, which means one that is not a witness. Without such a voter, a leader sends no entries
-    ///    to the witnesses, and cannot confirm a read or a barrier.
-    /// 3. `next` has a quorum of ready voters, or one ready voter with data is part of every quorum of `next`.
-    pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
-        let has_ready_quorum = |configuration: &Configuration| {
-            configuration.has_quorum_of(|id| self.is_known_ready_to_vote(id, configuration))
-        };
-        // `may_lead` is true for each voter that is not a witness.
-        let mut ready_data_voters = next.all();
-        ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
-        // Conditions 2 and 3: `any` is false if no voter with data is ready.
-        let has_barriers_afterwards = ready_data_voters
-            .iter()
-            .any(|&id| has_ready_quorum(next) || next.is_in_every_quorum(id));
-        let has_same_voters = next.halves() == self.configuration.halves();
-        has_same_voters || (has_ready_quorum(&self.configuration) && has_barriers_afterwards)
     }
 }
 

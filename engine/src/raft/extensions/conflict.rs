@@ -18,26 +18,27 @@
 //!
 //! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
 //! incarnation of each member. It also remembers the group's initial members, its **founders**.
+//!
+//! This file keeps the list of rivals.
+//!
+//! | Part | Subject |
+//! |---|---|
+//! | `conflict/precedence.rs` | The conditions under which a replica stops leading or serving |
+//! | `conflict/client_data.rs` | The search for client commands, which decides whether the replica may be deleted |
+
+mod client_data;
+mod precedence;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
 use super::lineage::HistorySummary;
-use crate::block::{Block, EntryKind};
-use crate::raft::effects::Source;
 use crate::raft::membership::{MAX_MEMBERS, Membership};
-use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Joins, Role};
 use crate::types::{Index, NodeId, Term};
 
 /// Election timeouts without a summary after which a rival is dropped.
 const RIVAL_TIMEOUTS: u32 = 5;
-/// Election timeouts without a leader after which a replica with rivals stops serving.
-const LEADERLESS_TIMEOUTS: u32 = 3;
-/// The bytes of the log that one step of the search for a client command reads.
-const SEARCH_BYTES: usize = 16 << 10;
 
 /// A replica's rivals, and its search for client commands in its own log. A replica without such commands can be deleted safely.
 #[derive(Debug, Default)]
@@ -64,46 +65,7 @@ struct Rival {
     contradicted_in: Option<Term>,
 }
 
-impl Conflict {
-    /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
-    ///
-    /// A membership's `index` is the log index of its last change. A membership at index zero does not count: it is either empty,
-    /// because the rival has reported none, or an initial membership that no committed change has confirmed.
-    ///
-    /// The quorum is tested as an election in which a rival votes yes if it has reported the same membership. `halves` returns the
-    /// voters as two sets, because a joint configuration needs a majority of each.
-    fn membership_of_rival_quorum(&self) -> Option<&Membership> {
-        let mut memberships = self.rivals.values().map(|rival| &rival.membership);
-        memberships.find(|reported| {
-            let reports_same = |id| Some(self.rivals.get(&id)?.membership == **reported);
-            reported.index > Index::ZERO
-                && joint_vote(reported.configuration().halves(), reports_same) == VoteResult::Won
-        })
-    }
-}
-
 impl Group {
-    /// Whether the replica has stopped serving because of its rivals. It stops if it has no leader, and one of these holds:
-    ///
-    /// - The voters that are not rivals form no quorum.
-    /// - It has been without a leader for `LEADERLESS_TIMEOUTS` election timeouts.
-    /// - The other history takes precedence.
-    pub(crate) fn is_stopped_by_conflict(&self) -> bool {
-        let Some(conflict) = &self.history.conflict else {
-            return false;
-        };
-        // The result of an election in which all voters except the rivals grant their votes.
-        let votes_unless_rival = |id| Some(!conflict.rivals.contains_key(&id));
-        let lacks_quorum_without_rivals =
-            joint_vote(self.configuration.halves(), votes_unless_rival) != VoteResult::Won;
-        let is_leaderless_too_long =
-            self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
-        self.leader.is_none()
-            && (lacks_quorum_without_rivals
-                || is_leaderless_too_long
-                || self.yields_to_other_history())
-    }
-
     /// Returns the node ids of the rivals.
     pub(crate) fn rivals(&self) -> Vec<NodeId> {
         let conflict = self.history.conflict.iter();
@@ -117,76 +79,6 @@ impl Group {
         let rivals = self.history.conflict.as_ref()?.rivals.values();
         let memberships = rivals.map(|rival| &rival.membership);
         memberships.max_by_key(|reported| reported.index)
-    }
-
-    /// Whether `search_for_client_data` has covered the whole log, and has found no client command.
-    fn is_proven_free_of_client_data(&self, conflict: &Conflict) -> bool {
-        let end = (self.log.last(), self.log.last_term());
-        // A quarantined replica is one that may have lost its log. Its state machine may still have client data.
-        !conflict.may_have_client_data && conflict.searched_up_to == end && !self.is_quarantined()
-    }
-
-    /// Whether the replica has no client data, and a rival has recorded another incarnation of this node. The node can then report
-    /// its wiped disk as the cause of the conflict.
-    pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
-        let has_other_incarnation = |rival: &Rival| {
-            rival
-                .membership
-                .has_other_incarnation(self.node, self.incarnation)
-        };
-        let conflict = self.history.conflict.as_ref();
-        conflict.is_some_and(|conflict| {
-            self.is_proven_free_of_client_data(conflict)
-                && conflict.rivals.values().any(has_other_incarnation)
-        })
-    }
-
-    /// Returns the membership of the other history, if this replica should be deleted and join that history.
-    pub(crate) fn rival_membership_to_join(&self) -> Option<&Membership> {
-        let conflict = self.history.conflict.as_ref()?;
-        let reported = conflict.membership_of_rival_quorum();
-        reported.filter(|_| {
-            self.is_proven_free_of_client_data(conflict) && self.is_stopped_by_conflict()
-        })
-    }
-
-    /// Whether the other history takes precedence, so that this replica must not lead. Without this rule:
-    ///
-    /// 1. Node A creates a group alone. B and C join, and the group records the incarnations of all three.
-    /// 2. A is wiped and bootstrapped again, or restored from a copy of its disk that was made before the joins.
-    /// 3. A's membership lists only A again, so A leads alone. Both histories have a quorum, and accept writes.
-    ///
-    /// The other history takes precedence in three cases:
-    ///
-    /// - `rival_quorum_lists_this_node`: A quorum of the other history lists this node as a member.
-    /// - `rival_joined_later`: This replica's state dates from before a rival joined the group, as A's state does in step 3.
-    /// - `rival_knows_earlier_disk`: This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
-    pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
-        let Some(conflict) = &self.history.conflict else {
-            return false;
-        };
-        let own = &*self.membership;
-        // `a.founders_differ_from(b)` compares the founders of `a` with the present members of `b`. Unknown founders give false.
-        let has_changed_members = own.founders_differ_from(own);
-        // A rival's record of this node's incarnation proves that the two nodes were once in the same group. This replica has missed
-        // the rival's join if it has no record of the rival, and its members are still the founders.
-        let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
-            let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
-            let this_node_knows_rival = own.incarnations.contains_key(rival_node);
-            rival_knows_this_node && !this_node_knows_rival && !has_changed_members
-        };
-        let rival_knows_earlier_disk = |reported: &Membership| {
-            self.is_new_initial_member
-                && reported.has_other_incarnation(self.node, self.incarnation)
-        };
-        let rival_quorum_lists_this_node = conflict
-            .membership_of_rival_quorum()
-            .is_some_and(|reported| reported.members.contains_key(&self.node));
-        rival_quorum_lists_this_node
-            || conflict.rivals.iter().any(|(node, rival)| {
-                rival_joined_later(node, &rival.membership)
-                    || rival_knows_earlier_disk(&rival.membership)
-            })
     }
 
     /// Whether this incarnation of the sender is a known rival.
@@ -343,56 +235,6 @@ impl Group {
             }
         }
     }
-
-    /// Continues the search for a client command in the log of a replica with rivals. The replica may be deleted only if its log has
-    /// no such command. A compacted or unreadable entry is assumed to be a client command.
-    ///
-    /// `source` reads the entries that are not in memory. `is_maintenance` returns true for a command that holds no client data.
-    pub(crate) fn search_for_client_data(
-        &mut self,
-        source: &mut dyn Source,
-        is_maintenance: &dyn Fn(&Bytes) -> bool,
-    ) {
-        let conflict = self.history.conflict.as_mut();
-        let Some(conflict) = conflict.filter(|conflict| !conflict.may_have_client_data) else {
-            return;
-        };
-        let (searched_index, searched_term) = conflict.searched_up_to;
-        if self.log.term(searched_index) != Some(searched_term) {
-            conflict.searched_up_to = Default::default(); // The searched entries were replaced or compacted, so the search restarts.
-        }
-        let (resume_after, _) = conflict.searched_up_to;
-        let (next, last) = (resume_after.next(), self.log.last());
-        let is_log_compacted = self.log.first() > Index(1);
-        conflict.may_have_client_data = is_log_compacted;
-        // A replica with a leader keeps serving and is not deleted, so the search pauses meanwhile.
-        if conflict.may_have_client_data || next > last || self.leader.is_some() {
-            return;
-        }
-        match self.log.blocks(next, last, SEARCH_BYTES, source) {
-            Ok(blocks) => {
-                conflict.may_have_client_data = blocks
-                    .iter()
-                    .any(|block| has_client_command(block, is_maintenance));
-                let end = blocks.last().map(|block| (block.last(), block.term()));
-                conflict.searched_up_to = end.unwrap_or(conflict.searched_up_to);
-            }
-            Err(_) => conflict.may_have_client_data = true,
-        }
-    }
-}
-
-/// Whether the block (a run of log entries) has a client command: a normal entry that is neither empty nor a maintenance command.
-///
-/// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
-/// from being deleted while its history needs its vote.
-fn has_client_command(block: &Block, is_maintenance: &dyn Fn(&Bytes) -> bool) -> bool {
-    let mut commands = block
-        .entries()
-        .filter(|entry| entry.kind == EntryKind::Normal);
-    commands.any(|entry| {
-        block.is_headers_only() || !(entry.payload.is_empty() || is_maintenance(&entry.payload))
-    })
 }
 
 #[cfg(test)]

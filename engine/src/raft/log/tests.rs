@@ -4,6 +4,7 @@ mod apply;
 
 use super::super::conf_change::{Change, Transition};
 use super::*;
+use crate::traits::LogError;
 use crate::types::{GroupId, HardState, NodeId};
 
 const GROUP: GroupId = GroupId(1);

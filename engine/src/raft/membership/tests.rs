@@ -1,6 +1,7 @@
 //! Tests of the validation, the quorum sets and the encoding of memberships.
 
 use super::*;
+use std::collections::BTreeSet;
 
 const VOTER: MemberRole = MemberRole::Voter;
 const LEARNER: MemberRole = MemberRole::Learner;

@@ -1,6 +1,7 @@
 //! Tests of each transition of a peer's progress, and of the limits of its window.
 
 use super::*;
+use crate::raft::effects::SnapshotOutcome;
 
 const WINDOW: Window = Window {
     messages: 2,

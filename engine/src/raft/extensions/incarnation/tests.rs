@@ -5,8 +5,10 @@ use crate::description::Description;
 use crate::raft::Limits;
 use crate::raft::effects::Input;
 use crate::raft::extensions::incarnation::Identity;
+use crate::raft::membership::{Member, MemberRole};
 use crate::raft::message::{Envelope, Message};
 use crate::traits::{PeerAddress, StoredGroup};
+use crate::types::Index;
 use crate::types::{GroupId, HardState, Term};
 
 fn id(id: u32) -> NodeId {

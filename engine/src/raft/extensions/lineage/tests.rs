@@ -1,4 +1,5 @@
 use super::*;
+use crate::types::NodeId;
 
 /// Builds a summary. Each mark is given as its term, its first index and its random number.
 fn summary(marks: &[(u64, u64, u32)], commit: (u64, u64)) -> HistorySummary {

@@ -1,0 +1,90 @@
+//! The response to a request for a barrier.
+//!
+//! A **barrier** is a log index that a candidate must have reached to get the vote of a joining replica. The leader normally
+//! confirms it with a quorum that excludes that replica.
+//!
+//! # A barrier without a quorum
+//!
+//! Suppose that a group grows directly from {A} to {A, B}. No quorum excludes B, so none can confirm B's barrier. However, A is part
+//! of every quorum, so A knows every committed configuration change. A therefore **issues** a barrier on its own, whether or not it
+//! leads. The barrier's index is that of A's last applied configuration change. The barrier's term is that of A's last committed entry.
+
+use crate::raft::membership::Configuration;
+use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
+use crate::raft::read_index::Reader;
+use crate::raft::rpc::Rpc;
+use crate::raft::{Group, Role};
+use crate::types::{Index, NodeId};
+
+impl Group {
+    /// Handles a barrier request in the first of these ways that applies:
+    ///
+    /// 1. A replica that is part of every quorum issues a barrier on its own.
+    /// 2. A leader confirms its commit index as for a read, with a quorum that does not include the sender.
+    /// 3. Any other replica refuses: it responds without an index.
+    pub(in crate::raft) fn on_barrier_request(&mut self, from: NodeId, nonce: u64) {
+        if self.issue_barrier_without_quorum(from, nonce) {
+            return;
+        }
+        // The sender repeats its request with the same nonce, so a leader queues at most one read for it.
+        let reader = Reader {
+            from,
+            request: nonce,
+        };
+        if !matches!(self.role, Role::Leader(_)) {
+            self.send(from, Rpc::BarrierResponse { nonce, index: None });
+        } else if !self.is_read_queued(reader) {
+            self.read_at_leader(reader);
+        }
+    }
+
+    /// Sends the voter `to` a barrier that no quorum has confirmed, if this replica is part of every quorum. Returns whether it did.
+    ///
+    /// This replica must also be part of every quorum of each configuration that is in its log but not yet applied. Otherwise:
+    ///
+    /// 1. This replica appends the addition of a third voter, and fails.
+    /// 2. The other two commit that change and further entries.
+    /// 3. This replica returns, and issues a barrier that precedes those entries.
+    fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
+        // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
+        let is_proven_member = self.membership.index > Index::ZERO && !self.is_joining();
+        let may_issue = is_proven_member
+            // The group records the id of each member's data directory (its incarnation). With another id, entries may be lost.
+            && !self.group_has_other_incarnation()
+            && self.configuration.votes(to)
+            && self.configuration.is_in_every_quorum(self.node)
+            // After a restart, the unapplied changes are unknown until the log has been scanned.
+            && !self.log.has_unscanned_entries()
+            // Each item is the index of an unapplied change, and the configuration after it.
+            && self
+                .logged_configurations()
+                .all(|it| it.1.is_in_every_quorum(self.node));
+        let commit_term = self.log.term(self.log.commit());
+        let Some(term) = commit_term.filter(|_| may_issue) else {
+            return false;
+        };
+        // The barrier's index is that of the last applied configuration change. Its term travels as the term of the message.
+        let index = Some(self.membership.index);
+        self.send_in_term(to, term, Rpc::BarrierResponse { nonce, index });
+        true
+    }
+}
+
+impl Configuration {
+    /// Whether the voters that satisfy `is_included` form a quorum. A joint configuration needs a majority in both of its `halves`,
+    /// the new voters and the old ones.
+    pub(crate) fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
+        joint_vote(self.halves(), |id| Some(is_included(id))) == VoteResult::Won
+    }
+
+    /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
+    /// old voters are considered, because a candidate may still use the previous configuration.
+    pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {
+        let considered_voters = if self.is_joint() {
+            &self.outgoing
+        } else {
+            &self.voters
+        };
+        majority_vote(considered_voters, |id| Some(id != node)) != VoteResult::Won
+    }
+}

@@ -1,0 +1,92 @@
+//! The conditions under which a replica with **rivals**, which are peers with another history of the group, stops leading or serving.
+//!
+//! A node's **incarnation** is the random id of its data directory. A group's **founders** are its initial members.
+
+use super::Conflict;
+use crate::raft::Group;
+use crate::raft::membership::Membership;
+use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::types::{Index, NodeId};
+
+/// Election timeouts without a leader after which a replica with rivals stops serving.
+const LEADERLESS_TIMEOUTS: u32 = 3;
+
+impl Conflict {
+    /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
+    ///
+    /// A membership's `index` is the log index of its last change. A membership at index zero does not count: it is either empty,
+    /// because the rival has reported none, or an initial membership that no committed change has confirmed.
+    ///
+    /// The quorum is tested as an election in which a rival votes yes if it has reported the same membership. `halves` returns the
+    /// voters as two sets, because a joint configuration needs a majority of each.
+    pub(super) fn membership_of_rival_quorum(&self) -> Option<&Membership> {
+        let mut memberships = self.rivals.values().map(|rival| &rival.membership);
+        memberships.find(|reported| {
+            let reports_same = |id| Some(self.rivals.get(&id)?.membership == **reported);
+            reported.index > Index::ZERO
+                && joint_vote(reported.configuration().halves(), reports_same) == VoteResult::Won
+        })
+    }
+}
+
+impl Group {
+    /// Whether the replica has stopped serving because of its rivals. It stops if it has no leader, and one of these holds:
+    ///
+    /// - The voters that are not rivals form no quorum.
+    /// - It has been without a leader for `LEADERLESS_TIMEOUTS` election timeouts.
+    /// - The other history takes precedence.
+    pub(crate) fn is_stopped_by_conflict(&self) -> bool {
+        let Some(conflict) = &self.history.conflict else {
+            return false;
+        };
+        // The result of an election in which all voters except the rivals grant their votes.
+        let votes_unless_rival = |id| Some(!conflict.rivals.contains_key(&id));
+        let lacks_quorum_without_rivals =
+            joint_vote(self.configuration.halves(), votes_unless_rival) != VoteResult::Won;
+        let is_leaderless_too_long =
+            self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
+        self.leader.is_none()
+            && (lacks_quorum_without_rivals
+                || is_leaderless_too_long
+                || self.yields_to_other_history())
+    }
+
+    /// Whether the other history takes precedence, so that this replica must not lead. Without this rule:
+    ///
+    /// 1. Node A creates a group alone. B and C join, and the group records the incarnations of all three.
+    /// 2. A is wiped and bootstrapped again, or restored from a copy of its disk that was made before the joins.
+    /// 3. A's membership lists only A again, so A leads alone. Both histories have a quorum, and accept writes.
+    ///
+    /// The other history takes precedence in three cases:
+    ///
+    /// - `rival_quorum_lists_this_node`: A quorum of the other history lists this node as a member.
+    /// - `rival_joined_later`: This replica's state dates from before a rival joined the group, as A's state does in step 3.
+    /// - `rival_knows_earlier_disk`: This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
+    pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
+        let Some(conflict) = &self.history.conflict else {
+            return false;
+        };
+        let own = &*self.membership;
+        // `a.founders_differ_from(b)` compares the founders of `a` with the present members of `b`. Unknown founders give false.
+        let has_changed_members = own.founders_differ_from(own);
+        // A rival's record of this node's incarnation proves that the two nodes were once in the same group. This replica has missed
+        // the rival's join if it has no record of the rival, and its members are still the founders.
+        let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
+            let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
+            let this_node_knows_rival = own.incarnations.contains_key(rival_node);
+            rival_knows_this_node && !this_node_knows_rival && !has_changed_members
+        };
+        let rival_knows_earlier_disk = |reported: &Membership| {
+            self.is_new_initial_member
+                && reported.has_other_incarnation(self.node, self.incarnation)
+        };
+        let rival_quorum_lists_this_node = conflict
+            .membership_of_rival_quorum()
+            .is_some_and(|reported| reported.members.contains_key(&self.node));
+        rival_quorum_lists_this_node
+            || conflict.rivals.iter().any(|(node, rival)| {
+                rival_joined_later(node, &rival.membership)
+                    || rival_knows_earlier_disk(&rival.membership)
+            })
+    }
+}

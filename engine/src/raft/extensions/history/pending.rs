@@ -1,0 +1,101 @@
+//! The checks in progress: the requests for summaries, and the messages that wait for the responses.
+//!
+//! A **summary** describes a peer's log. A message from a peer whose history is not checked yet is **deferred** until that peer's
+//! summary arrives.
+
+use super::is_from_leader;
+use crate::raft::Group;
+use crate::raft::message::blocks_bytes;
+use crate::raft::rpc::{Incoming, Rpc, Sender};
+use crate::types::NodeId;
+
+/// The maximum number of messages that wait for summaries. Beyond it, the oldest is dropped, and its sender repeats it.
+const MAX_DEFERRED_MESSAGES: usize = 8;
+/// The maximum payload of a deferred message. The limit is low, because thousands of groups run a check at once after a restart.
+const MAX_DEFERRED_BYTES: usize = 1 << 10;
+
+impl Group {
+    /// Requests the sender's summary, and defers the message until the summary arrives. Snapshots and large appends are dropped.
+    pub(super) fn defer_until_checked(&mut self, sender: Sender, rpc: Rpc) {
+        self.request_history(sender.node);
+        let may_defer = match &rpc {
+            // The node acts on a snapshot's file as soon as it arrives, so the message cannot be handled later.
+            Rpc::InstallSnapshot { .. } => false,
+            Rpc::AppendEntries { blocks, .. } => blocks_bytes(blocks) <= MAX_DEFERRED_BYTES,
+            _ => true,
+        };
+        if may_defer {
+            let deferred = &mut self.history.touch_pending().deferred;
+            if deferred.len() == MAX_DEFERRED_MESSAGES {
+                deferred.remove(0);
+            }
+            deferred.push(Incoming { sender, rpc });
+        }
+    }
+
+    /// Requests a peer's summary, unless a request of this tick is still unanswered. A node with incarnation 0 requests none, because
+    /// that value disables the history check.
+    pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
+        if self.incarnation == 0 || self.history.touch_pending().requested_peers.contains(&peer) {
+            return;
+        }
+        self.history.touch_pending().requested_peers.push(peer);
+        let nonce = self.history.nonce;
+        self.send(peer, Rpc::HistoryRequest { nonce });
+    }
+
+    /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
+    ///
+    /// A strict limit of one request per tick could block elections:
+    ///
+    /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
+    /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
+    /// 3. Each later campaign ends the same way, and the group has no leader.
+    pub(super) fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
+        let is_from_sender = |message: &mut Incoming| {
+            (message.sender.node, message.sender.incarnation) == (sender.node, sender.incarnation)
+        };
+        match &mut self.history.pending {
+            Some(pending) => {
+                pending.requested_peers.retain(|&node| node != sender.node);
+                pending.deferred.extract_if(.., is_from_sender).collect()
+            }
+            None => Vec::new(),
+        }
+    }
+
+    /// Handles deferred messages. A message that would make the replica follow an unverified leader is dropped.
+    pub(super) fn handle_deferred(&mut self, deferred: Vec<Incoming>) {
+        for Incoming { sender, rpc } in deferred {
+            let would_follow = is_from_leader(&rpc) && sender.term >= self.term();
+            if !would_follow || self.is_verified_leader(sender) {
+                self.on_history_checked_message(sender, rpc);
+            }
+        }
+    }
+
+    /// Discards the result of a node's check, and its deferred messages. The node has become a rival, or its connection has ended.
+    /// Its next connection may come from another copy of its disk.
+    pub(in crate::raft) fn discard_history_checks(&mut self, node: NodeId) {
+        if self.leader == Some(node) {
+            self.history.verified_term_and_incarnation = None;
+        }
+        if let Some(pending) = &mut self.history.pending {
+            pending
+                .deferred
+                .retain(|message| message.sender.node != node);
+            pending
+                .verified_leader
+                .take_if(|verified| verified.sender.node == node);
+        }
+    }
+
+    /// Counts a tick, and abandons the pending checks after an election timeout without a request or a summary.
+    pub(in crate::raft) fn tick_history_checks(&mut self) {
+        self.history.pending.take_if(|pending| {
+            pending.requested_peers.clear();
+            pending.idle_ticks += 1;
+            pending.idle_ticks > self.limits.election_ticks
+        });
+    }
+}

@@ -1,0 +1,68 @@
+//! The summary of its own log that a replica sends to its peers.
+//!
+//! A summary travels in a **report**, together with the sender's membership. A **removal notice** is a report whose membership shows
+//! that the receiver is not a member.
+
+use std::sync::Arc;
+
+use crate::raft::extensions::lineage::HistorySummary;
+use crate::raft::membership::{MemberRole, Membership};
+use crate::raft::rpc::{Report, Rpc, Sender};
+use crate::raft::{Group, Role};
+use crate::types::Index;
+
+impl Group {
+    /// Responds to a `HistoryRequest`. If the requester's incarnation is not a member, it gets the summary in a removal notice.
+    ///
+    /// A leader adds its match index for the requester (`acknowledged`). A requester with a shorter log then knows that its disk was
+    /// *rolled back*, that is, replaced by an earlier copy.
+    pub(super) fn on_history_request(&mut self, sender: Sender, nonce: u64) {
+        let progress = self.progress().find(|(id, _)| *id == sender.node);
+        // The match index describes one disk, so another incarnation of the node gets zero, which claims no acknowledged entry.
+        let is_known_incarnation = self.incarnation_of(sender.node) == Some(sender.incarnation);
+        let progress = progress.filter(|_| is_known_incarnation);
+        let report = self.report(HistorySummary {
+            nonce,
+            acknowledged: progress.map_or(Index::ZERO, |(_, peer)| peer.matched),
+            ..self.history_summary()
+        });
+        if self
+            .membership
+            .lists_incarnation(sender.node, sender.incarnation)
+        {
+            self.send(sender.node, Rpc::HistoryResponse(report));
+        } else {
+            self.send_when_durable(sender.node, Rpc::RemovalNotice(report));
+        }
+    }
+
+    /// Returns the summary of this replica's history.
+    pub(in crate::raft) fn history_summary(&self) -> HistorySummary {
+        let commit = self.log.commit();
+        HistorySummary {
+            lineage: self.history.lineage.limited_to_log(&self.log),
+            commit: (commit, self.log.term(commit).unwrap_or_default()),
+            leads: matches!(self.role, Role::Leader(_)),
+            ..HistorySummary::default()
+        }
+    }
+
+    /// Returns the body of a message that reports this replica's membership, its applied index and this summary.
+    pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
+        let mut membership = self.shared_membership();
+        if self.is_joining() {
+            // A joining replica has only the membership that it was created with, which may be outdated. It reports all members as
+            // learners without incarnations, so that no peer concludes from the report that it was removed.
+            let mut members = membership.members.clone();
+            for member in members.values_mut() {
+                member.role = MemberRole::Learner;
+            }
+            membership = Arc::new(Membership::new(members));
+        }
+        Report {
+            membership,
+            applied: self.log.applied(),
+            history: Some(Box::new(history)),
+        }
+    }
+}

@@ -1,0 +1,238 @@
+//! The comparison of a peer's summary with this replica's, and the reaction to the result.
+//!
+//! A peer with the same history is accepted, and its deferred messages are handled. A peer with another history becomes a **rival**,
+//! whose messages are ignored. A **removal notice** tells its receiver that it is not a member.
+
+use std::sync::Arc;
+
+use super::export::Export;
+use super::{VerifiedLeader, is_from_candidate, is_from_leader};
+use crate::raft::Group;
+use crate::raft::extensions::lineage::{Evidence, HistorySummary, Relation};
+use crate::raft::extensions::recovery::recovery_count;
+use crate::raft::extensions::removal::PeerLog;
+use crate::raft::membership::Membership;
+use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
+use crate::types::Term;
+
+impl Group {
+    /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer. `summary` is the replica's own.
+    pub(super) fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
+        // A recorded incarnation that two replicas have in common shows that they belong to the same group. A removed replica also
+        // uses the incarnations in its removal notices, to recognize its group after further membership changes.
+        let from_notices = self
+            .lifecycle
+            .removal_notices()
+            .map(|notices| &notices.newest().incarnations);
+        let from_membership = &self.membership.incarnations;
+        // The evidence has no incarnations at all if the membership has none, or if the replica is new. A new replica has only the
+        // membership that it was created with, which proves nothing.
+        let is_new_replica = self.is_joining() && !self.is_quarantined();
+        let uses_incarnations = !from_membership.is_empty() && !is_new_replica;
+        let recorded_incarnations = from_membership
+            .iter()
+            .chain(from_notices.into_iter().flatten());
+        let recorded_incarnations = recorded_incarnations.filter(|_| uses_incarnations);
+        Evidence {
+            summary,
+            quarantined_lineage: self.is_quarantined().then_some(&self.history.lineage),
+            recorded_incarnations: recorded_incarnations
+                .map(|(&node, &incarnation)| (node, incarnation))
+                .collect(),
+            node_incarnation: (self.node, self.incarnation),
+        }
+    }
+
+    /// Compares this replica's history with a peer's. `reported` is the peer's membership.
+    fn relation(
+        &self,
+        own: &HistorySummary,
+        peer: Sender,
+        reported: &Membership,
+        theirs: &HistorySummary,
+    ) -> Relation {
+        self.evidence(own).relation_to(&Evidence {
+            summary: theirs,
+            quarantined_lineage: None,
+            recorded_incarnations: reported.incarnations.clone().into_iter().collect(),
+            node_incarnation: (peer.node, peer.incarnation),
+        })
+    }
+
+    /// Compares a peer's summary with this replica's, and then handles or drops the messages that have waited for it.
+    pub(super) fn on_history_summary(&mut self, sender: Sender, report: Report) {
+        let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
+        let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
+        // The comparison normally ignores uncommitted entries, because they may still be replaced. A summary with the flag `leads` is
+        // compared in full, because a current leader's log must hold all committed entries (Raft §5.4). A leader with an older term
+        // than the other side has been deposed, and loses the flag.
+        own.leads &= self.term() >= sender.term;
+        theirs.leads &= sender.term >= self.term();
+        // A conflict may show only in a leader's uncommitted entries, and must not be forgotten when that leader steps down. Between
+        // two rivals without a leader, the log that would win an election (the one with the later last term) therefore gets `leads`.
+        let relation = if self.is_leaderless_conflict(sender, &theirs) {
+            let (own, theirs) = (
+                own.as_leader_if_electable_by(&theirs),
+                theirs.as_leader_if_electable_by(&own),
+            );
+            self.relation(&own, sender, &reported, &theirs)
+        } else {
+            self.relation(&own, sender, &reported, &theirs)
+        };
+        let deferred = self.take_deferred(sender);
+        // In a *quorum recovery*, an operator makes a group continue without its lost members. The group keeps those members listed
+        // for a while, but sends them nothing. This replica therefore counts as an *active member* only if both of these hold:
+        // - The peer's membership lists this replica.
+        // - The peer has sent this replica a leader's message, or is already a rival.
+        let is_from_rival_or_leader =
+            self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
+        let is_active_member =
+            is_from_rival_or_leader && reported.lists_incarnation(self.node, self.incarnation);
+        match relation {
+            // The summaries agree, but the peer has earlier sent an append that differed from a committed entry of this replica.
+            Relation::Same if self.is_still_contradicting(sender, &theirs) => {
+                self.on_rival(sender, reported);
+            }
+            Relation::Same => {
+                self.remove_rival(sender.node);
+                // A replica whose disk was rolled back is quarantined (`on_rollback`). It must leave the group and join again.
+                if self.lacks_acknowledged_entry(sender.term, &theirs) {
+                    self.history.needs_write = true; // The quarantine is stored with the membership.
+                    return self.on_rollback(&reported);
+                }
+                // `Same` is unproven if the peer has dropped marks that the check needs. The peer is then ignored until an export is
+                // written. A joining replica has no state to export.
+                let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
+                if lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(&own) {
+                    self.history.export = Export::Needed;
+                    return;
+                }
+                // The peer's membership may show that this replica was removed. The handling of that depends on whether the peer
+                // provably has all of this replica's committed entries.
+                let peer_log = if theirs.covers(&own) {
+                    PeerLog::HasCommittedEntries
+                } else {
+                    PeerLog::MayLackCommittedEntries
+                };
+                self.adopt_peer_commit(sender.node, &theirs);
+                self.on_membership_report(sender.node, sender.term, &reported, applied, peer_log);
+                self.accept_peer(sender, &own, theirs, deferred);
+            }
+            Relation::UncommittedFounding => self.on_uncommitted_founding(sender, deferred),
+            // A quorum recovery explains the difference, so the peer is no rival. Its deferred messages are dropped, but its membership
+            // may show that this replica was removed.
+            Relation::Diverged if self.differs_because_of_recovery(&theirs, is_active_member) => {
+                self.remove_rival(sender.node);
+                self.on_membership_report(
+                    sender.node,
+                    sender.term,
+                    &reported,
+                    applied,
+                    PeerLog::MayLackCommittedEntries,
+                );
+            }
+            Relation::Diverged | Relation::FoundedTwice => self.on_rival(sender, reported),
+        }
+    }
+
+    /// Handles the deferred messages of a peer that has passed its check. If the peer leads, the replica may follow it from now on.
+    fn accept_peer(
+        &mut self,
+        sender: Sender,
+        own: &HistorySummary,
+        theirs: HistorySummary,
+        mut deferred: Vec<Incoming>,
+    ) {
+        // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of this
+        // replica. Within one history, such a candidate could not win (Raft §5.4.1).
+        let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
+        deferred.retain(|message| !(is_from_candidate(&message.rpc) && would_contradict()));
+        if theirs.leads {
+            self.history.touch_pending().verified_leader = Some(VerifiedLeader {
+                sender,
+                lineage: Some(theirs.lineage),
+            });
+        }
+        self.handle_deferred(deferred);
+    }
+
+    /// Handles a peer whose first entry differs from this replica's, but which has committed nothing. Such a peer is no rival.
+    ///
+    /// If the group has recorded another incarnation of the peer's node, the peer's disk was wiped. The peer only gets a removal notice.
+    ///
+    /// Otherwise one kind of deferred message is handled, and the rest are dropped: a vote request whose log is behind this replica's.
+    /// Raft refuses that vote, but adopts the request's term. If the request were dropped, this replica could stay a term behind the
+    /// peer in each of its own campaigns.
+    fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
+        self.remove_rival(sender.node);
+        if self
+            .membership
+            .has_other_incarnation(sender.node, sender.incarnation)
+        {
+            return self.send_report(sender.node, Rpc::RemovalNotice);
+        }
+        let own_last = (self.log.last_term(), self.log.last());
+        deferred.retain(|message| match message.rpc {
+            Rpc::RequestVote(request) => (request.last_term, request.last_index) < own_last,
+            _ => false,
+        });
+        self.handle_deferred(deferred);
+    }
+
+    /// Whether the histories differ because a [quorum recovery](crate::raft::extensions::recovery) has excluded one of the two replicas.
+    ///
+    /// That is no conflict, because an operator has chosen between the histories. Each recovery advances the term by a large step,
+    /// so the term of a log's last entry shows how many recoveries that log has been through. The current term does not show this,
+    /// because an excluded replica can learn it from the recovered group.
+    ///
+    /// The replica whose log has fewer recoveries is the excluded one. However, this replica does not count as excluded while the
+    /// peer's group still treats it as a member (`is_active_member`).
+    fn differs_because_of_recovery(&self, peer: &HistorySummary, is_active_member: bool) -> bool {
+        let own_recoveries = recovery_count(self.log.last_term());
+        let peer_recoveries = recovery_count(peer.last_term());
+        let peer_is_excluded = own_recoveries > peer_recoveries;
+        let self_is_excluded = peer_recoveries > own_recoveries && !is_active_member;
+        peer_is_excluded || self_is_excluded
+    }
+
+    /// Whether the leader of `term` has proved that this replica's disk was rolled back: the log lacks an acknowledged entry.
+    ///
+    /// A delayed or duplicated summary is harmless, for two reasons:
+    ///
+    /// - The nonce shows that the summary was sent after this replica's start.
+    /// - A follower never removes an acknowledged entry within the term in which it has acknowledged that entry.
+    fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
+        // `acknowledged` is valid only in a leader's response to a request that this replica has sent since its start.
+        let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
+        let leader_mark = leader.lineage.mark_of(term);
+        // This log must reach the acknowledged index. If the entry at that index is of the leader's term, the log must also end in
+        // that term.
+        let is_acknowledged_in_term =
+            leader_mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
+        let lacks_entry = self.log.last() < leader.acknowledged
+            || (is_acknowledged_in_term && self.log.last_term() != term);
+        has_current_nonce && lacks_entry && !self.is_joining()
+    }
+
+    /// Handles a peer of an earlier release, which has no summary. The peer is trusted, unless it is a rival or the group has
+    /// recorded another incarnation of its node.
+    pub(super) fn on_history_unsupported(&mut self, sender: Sender) {
+        let deferred = self.take_deferred(sender);
+        let has_other_incarnation = !self.is_joining()
+            && self
+                .membership
+                .has_other_incarnation(sender.node, sender.incarnation);
+        if has_other_incarnation || self.is_rival(sender) {
+            // The deferred messages are dropped. The two replicas exchange their memberships instead, which such a peer understands.
+            self.send_report(sender.node, Rpc::RemovalNotice);
+            self.send(sender.node, Rpc::MembershipRequest);
+            return;
+        }
+        // The response does not say whether the peer leads, so the peer is recorded as a verified leader in case it does.
+        self.history.touch_pending().verified_leader = Some(VerifiedLeader {
+            sender,
+            lineage: None,
+        });
+        self.handle_deferred(deferred);
+    }
+}

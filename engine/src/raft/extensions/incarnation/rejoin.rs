@@ -1,0 +1,112 @@
+//! The return of a wiped node to its group.
+//!
+//! A node's **incarnation** is the random id of its data directory. A replica is **uncounted** if its group has recorded another
+//! incarnation of its node.
+//!
+//! An uncounted replica recovers without an operator:
+//!
+//! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
+//! 2. The member responds with a `RemovalNotice`, which *reports* the group's membership as that member has applied it. The reported
+//!    membership lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
+//! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not diverged. It then stops
+//!    voting and campaigning. A replica of an earlier release ignores the notice, because its node id is still listed there.
+//! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
+//! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
+//!    first waits for two things: an election timeout without a message from it, and a repeated join request ([`joining`](crate::raft::extensions::joining)).
+
+use crate::raft::membership::{Member, MemberRole, Membership};
+use crate::raft::{Group, Joins, Role};
+use crate::types::Index;
+
+/// A replica that has a leader, but no recorded incarnation, periodically asks its peers for their membership. This is the period,
+/// in election timeouts.
+const UNRECORDED_TIMEOUTS: u32 = 2;
+
+impl Group {
+    /// Returns the newest membership from a removal notice, if it has another incarnation of this node and is not older than the
+    /// applied membership.
+    pub(crate) fn report_of_other_incarnation(&self) -> Option<&Membership> {
+        let reported = self.lifecycle.removal_notices()?.newest();
+        let is_current = reported.index >= self.membership.index;
+        (is_current && reported.has_other_incarnation(self.node, self.incarnation))
+            .then_some(reported)
+    }
+
+    /// Returns the role and address with which an uncounted replica rejoins. A rejoin deletes the replica, so the result is `None`
+    /// until that is safe.
+    ///
+    /// A replica that may have data waits for the notices of a quorum. One notice is not enough, because its sender may lack that data.
+    ///
+    /// A replica may have data if its log has entries, or if it is *quarantined*. A quarantined replica may have lost log entries to a
+    /// corrupt or rolled-back disk, but its state machine's data remains.
+    pub(crate) fn rejoin_member(&self) -> Option<Member> {
+        let reported = self.report_of_other_incarnation()?;
+        let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
+        if may_have_data && !self.lifecycle.removal_notices()?.has_quorum() {
+            return None;
+        }
+        // A replica that is already joining keeps the role and address that it has requested.
+        if let Some(requested) = self.requested_member().filter(|_| self.is_joining()) {
+            return Some(requested);
+        }
+        let mut member = reported.members.get(&self.node)?.clone();
+        let Some(local_member) = self.membership.members.get(&self.node) else {
+            return Some(member);
+        };
+        // `member` is this node as the group has reported it, and `local_member` is this node in the replica's own membership.
+        //
+        // The node normally rejoins at the reported address. After a second bootstrap, `local_member` has the address from the member
+        // list of that bootstrap. The choice then depends on whether that list equals the group's initial members (its *founders*):
+        // - A different list was updated for the second bootstrap, so the local address is used.
+        // - An equal list is a copy of the first one. The node may have moved since, so the reported address stays.
+        let is_from_bootstrap = self.membership.index == Index::ZERO;
+        if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
+            member.address = local_member.address.clone();
+        }
+        // The node normally keeps the reported role too. The exception is a voter that lost its disk in the middle of a join, while it
+        // was still a learner. A joining node announces the command format that it supports (`formats.rs`), so a missing announcement
+        // reveals an unfinished join.
+        let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
+        let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
+        if missed_promotion && local_member.role == MemberRole::Voter {
+            member.role = MemberRole::Voter;
+        }
+        Some(member)
+    }
+
+    /// Whether `reported` shows that this empty replica is a wiped initial member: the group has the same initial members, and has
+    /// recorded another incarnation of this node.
+    ///
+    /// Such a report is accepted even from an unknown node, because all other initial members may have been replaced since. A group that
+    /// admits only invited nodes (`Joins::Invited`) makes no such exception.
+    pub(in crate::raft) fn is_wiped_founder_of(&self, reported: &Membership) -> bool {
+        self.log.last() == Index::ZERO
+            && self.limits.joins == Joins::Open
+            && reported.shares_founders_with(&self.membership)
+            && reported.has_other_incarnation(self.node, self.incarnation)
+    }
+
+    /// Ends a campaign or a leadership that began before the replica learned that it is uncounted.
+    pub(in crate::raft) fn end_campaign_or_leadership(&mut self) {
+        if !matches!(self.role, Role::Follower) {
+            self.become_follower(self.hard_state.term, None);
+        }
+    }
+
+    /// Advances the request timer by one tick, and returns whether the replica must ask its peers for their membership now. It
+    /// asks periodically after a notice has shown that it is uncounted, or while it has a leader but no recorded incarnation.
+    ///
+    /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
+    pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {
+        let election_ticks = self.limits.election_ticks;
+        let period = if self.report_of_other_incarnation().is_some() {
+            (election_ticks / 3).max(1) // An uncounted replica asks often, because it may need a quorum's removal notices to rejoin.
+        } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
+            UNRECORDED_TIMEOUTS * election_ticks
+        } else {
+            return false;
+        };
+        self.membership_request_elapsed = (self.membership_request_elapsed + 1) % period;
+        self.membership_request_elapsed == 0
+    }
+}

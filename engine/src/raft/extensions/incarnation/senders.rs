@@ -1,0 +1,120 @@
+//! The check of the incarnation from which a message comes.
+//!
+//! A node's **incarnation** is the random id of its data directory. A replica is **uncounted** if its group has recorded another
+//! incarnation of its node.
+//!
+//! # Outdated records
+//!
+//! Suppose that the wiped node 3 has joined again with its new incarnation, while the lagging node 1 still has the old one on record.
+//! Node 1 accepts the new incarnation in two cases:
+//!
+//! - Node 3 is a leader, and its term is later than the term of node 1's last applied configuration change. The two logs must not
+//!   have diverged ([`history`](crate::raft::extensions::history)).
+//! - Node 3 is a candidate that has applied a newer configuration than node 1, and thus has the more recent record.
+//!
+//! The leader's match index for node 3 may be outdated too, because it includes entries that only the old incarnation had. The commit
+//! index in a heartbeat relies on that match index. Until its new incarnation is recorded, node 3 therefore commits only up to the end
+//! of the last append that it has accepted from this leader (`Group::heartbeat_commit_limit`).
+
+use crate::raft::rpc::{Rpc, Sender};
+use crate::raft::{Group, Role};
+
+impl Group {
+    /// Returns whether this message is accepted from the sender's incarnation. The function has two side effects:
+    ///
+    /// - It may send a removal notice to an uncounted sender.
+    /// - A leader remembers the incarnation of a responding peer, and accepts only that one even before the group has recorded it.
+    ///
+    /// A peer's *known* incarnation is the recorded one, or else the remembered one. A message is accepted if it is exempt from the check,
+    /// if it comes from the known incarnation, or if none is known yet. A sender with incarnation 0 is always accepted.
+    pub(in crate::raft) fn accepts_sender_incarnation(
+        &mut self,
+        sender: Sender,
+        rpc: &Rpc,
+    ) -> bool {
+        let (from, incarnation) = (sender.node, sender.incarnation);
+        let is_sender_uncounted = self.membership.has_other_incarnation(from, incarnation);
+        // The first two arms decide at once, and return from the function.
+        let is_exempt = match rpc {
+            // A node's own join request must name the same incarnation as the connection on which it arrives.
+            Rpc::Join { request, .. } if request.node == from => {
+                if is_sender_uncounted {
+                    self.send_report(from, Rpc::RemovalNotice);
+                }
+                return incarnation == 0 || request.incarnation == incarnation;
+            }
+            // This request only asks for a confirmed commit index, and counts towards no quorum. It must be accepted, because a
+            // replica that may have lost data needs that index before it accepts a removal notice (`quarantine.rs`).
+            Rpc::BarrierRequest { .. } => {
+                if is_sender_uncounted {
+                    self.send_report(from, Rpc::RemovalNotice);
+                }
+                return true;
+            }
+            // A leader's messages are exempt in two cases:
+            // - The leader is not uncounted.
+            // - This replica's record may be outdated, because the leader's term is later than the term of the last applied configuration
+            //   change (at `membership.index`). If the log no longer has that entry, its term is `None`, and any term counts as later.
+            Rpc::AppendEntries { .. }
+            | Rpc::Heartbeat { .. }
+            | Rpc::Quiesce { .. }
+            | Rpc::InstallSnapshot { .. }
+            | Rpc::TimeoutNow => {
+                !is_sender_uncounted || Some(sender.term) > self.log.term(self.membership.index)
+            }
+            // These messages count towards no quorum, so any incarnation may send them. `Join` here is a forwarded request.
+            Rpc::MembershipRequest
+            | Rpc::WakeUp
+            | Rpc::RemovalNotice(_)
+            | Rpc::CommitNotice(_)
+            | Rpc::HistoryRequest { .. }
+            | Rpc::HistoryResponse(_)
+            | Rpc::HistoryUnsupported
+            | Rpc::BarrierResponse { .. }
+            | Rpc::Join { .. }
+            | Rpc::JoinRefused(_) => true,
+            // A candidate with a newer configuration has the more recent record of the incarnations.
+            Rpc::PreVote(request) | Rpc::RequestVote(request) => {
+                request.configuration > self.membership.index
+            }
+            // Only the known incarnation may send these.
+            Rpc::PreVoteResponse { .. }
+            | Rpc::RequestVoteResponse { .. }
+            | Rpc::AppendEntriesResponse(_)
+            | Rpc::HeartbeatResponse { .. }
+            | Rpc::TransferLeadership { .. }
+            | Rpc::StaleTerm
+            | Rpc::LeadershipRequest
+            | Rpc::LeadershipOffer
+            | Rpc::ProposeConfChange { .. }
+            | Rpc::Propose { .. }
+            | Rpc::ProposeResponse { .. }
+            | Rpc::ReadIndex { .. }
+            | Rpc::ReadIndexResponse { .. } => false,
+        };
+        let is_periodic = matches!(
+            rpc,
+            Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
+        );
+        // An uncounted sender gets a removal notice for each refused message, and for each periodic one. It thus learns that it is
+        // uncounted even if all its messages are accepted.
+        if is_sender_uncounted && (is_periodic || !is_exempt) {
+            self.send_report(from, Rpc::RemovalNotice);
+        }
+        if incarnation == 0 || is_exempt {
+            return true;
+        }
+        let known = self.incarnation_of(from);
+        // Only a response shows that the sender follows this leader, so the incarnation is remembered only from a response.
+        if let Role::Leader(leader) = &mut self.role
+            && known.is_none()
+            && matches!(
+                rpc,
+                Rpc::AppendEntriesResponse(_) | Rpc::HeartbeatResponse { .. }
+            )
+        {
+            leader.unrecorded_incarnations.insert(from, incarnation);
+        }
+        known.is_none_or(|known| known == incarnation)
+    }
+}

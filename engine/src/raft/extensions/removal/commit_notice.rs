@@ -1,0 +1,57 @@
+//! Commit notices, which pass the commit index to voters that have missed a committed configuration change.
+//!
+//! A group could stay without a leader after a change:
+//!
+//! 1. The leader commits a change that removes or demotes node 3. It fails when only node 3 has learned the commit index.
+//! 2. The remaining voters have not applied the change, so they still need the vote of node 3.
+//! 3. Node 3 refuses its vote, because their logs are shorter than its own.
+//!
+//! Node 3 therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
+//! entry. A voter whose log has that entry commits it too (Raft §5.3), and applies the change.
+//!
+//! The only replica that knows the commit index may also be a voter that cannot win, because it has a shorter log or is a witness (a
+//! voter without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
+
+use crate::raft::extensions::lineage::HistorySummary;
+use crate::raft::rpc::Rpc;
+use crate::raft::{Group, Role};
+use crate::types::{Index, NodeId};
+
+impl Group {
+    /// Sends a commit notice to a candidate whose vote request was refused, if the candidate has missed a change and this replica is
+    /// no longer a voter. `candidate_configuration` is the index of the candidate's configuration.
+    pub(in crate::raft) fn maybe_send_commit_notice(
+        &mut self,
+        to: NodeId,
+        candidate_configuration: Index,
+    ) {
+        if candidate_configuration < self.membership.index && !self.configuration.votes(self.node) {
+            self.send_report(to, Rpc::CommitNotice);
+        }
+    }
+
+    /// Whether this replica is a voter that has had no leader for an election timeout.
+    pub(in crate::raft) fn is_leaderless_voter(&self) -> bool {
+        let is_leaderless = self.election.leaderless_ticks >= self.limits.election_ticks;
+        is_leaderless && self.configuration.votes(self.node)
+    }
+
+    /// Adopts a voter's commit index, if this log has the same entry there and may hold an unapplied configuration change. A group
+    /// without a leader thus learns that the change is committed.
+    pub(in crate::raft) fn adopt_peer_commit(&mut self, from: NodeId, summary: &HistorySummary) {
+        let (index, term) = summary.commit;
+        let is_needed = self.log.commit() < index && self.log.may_hold_conf_change();
+        // A joining replica accepts no entries. A candidate in a quorum recovery would step down below, which would end the recovery.
+        let may_adopt = !self.is_joining() && !self.is_recovery_candidate();
+        // A leader's commit index arrives with its appends and heartbeats instead.
+        let is_from_non_leading_voter = self.configuration.votes(from) && !summary.leads;
+        let has_same_entry = || self.log.term(index) == Some(term);
+        if !(is_needed && may_adopt && is_from_non_leading_voter && has_same_entry()) {
+            return;
+        }
+        if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
+            self.become_follower(self.term(), None); // A candidate must have applied all committed changes.
+        }
+        self.log.commit_to(index);
+    }
+}

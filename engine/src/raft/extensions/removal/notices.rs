@@ -1,0 +1,121 @@
+//! The rules by which a replica accepts a **removal notice**: a peer's report of a membership that lacks the replica.
+//!
+//! A notice may be outdated. For example, the replica is removed at index 10 and added again at index 20, but the sender has applied
+//! only index 15. The replica therefore ignores a sender that has not applied the last configuration change in the replica's own log.
+//! That check suffices, because a replica must have the change that added it before it acknowledges any later entry. After a restart,
+//! the replica must first **scan** its unapplied entries to find that change.
+
+use std::collections::BTreeMap;
+
+use super::{PeerLog, RemovalNotices};
+use crate::raft::Group;
+use crate::raft::extensions::recovery::recovery_count;
+use crate::raft::membership::Membership;
+use crate::types::{Index, NodeId, Term};
+
+impl Group {
+    /// Handles a peer's report of its membership and its `applied` index. The report counts as a removal notice if it is current
+    /// and its membership lacks this replica.
+    pub(in crate::raft) fn on_membership_report(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        membership: &Membership,
+        applied: Index,
+        peer_log: PeerLog,
+    ) {
+        let is_known_sender = self.leader == Some(from) || self.known_peers().contains(&from);
+        // A *founder* is an initial member of the group. After a wipe, it knows only the other founders, which may all have left. It
+        // therefore also trusts an unknown sender whose membership has the same founders as its own.
+        if !is_known_sender && !self.is_wiped_founder_of(membership) {
+            return; // An unknown sender could report a membership in which it alone is the quorum.
+        }
+        // A report from before a quorum recovery is ignored. A wiped replica accepts it, however: that replica has no data to lose,
+        // and its own term may come from a recovery that has failed.
+        let is_wiped = self.log.last() == Index::ZERO
+            && membership.has_other_incarnation(self.node, self.incarnation);
+        if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
+            return; // A quorum recovery has excluded the sender, and may have undone its changes.
+        }
+        if self.joins_as_witness() && self.awaits_barrier() {
+            // Before a new witness joins, it must ask the leader for a *barrier*: a commit index that a quorum has confirmed. Any of the
+            // reported members may be that leader.
+            self.add_contacts(membership.configuration().all());
+            self.learn_addresses(membership);
+        }
+        if !self.shows_own_removal(membership, applied) {
+            return;
+        }
+        // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
+        // log has been scanned. The scan is possible only if all unapplied entries are readable.
+        let last_unreadable = self.log.unreadable(); // zero for none
+        let can_scan = last_unreadable <= self.log.applied();
+        let needs_log_scan = can_scan && self.log.has_unscanned_entries();
+        self.lifecycle.removal_notices_mut().needs_log_scan = needs_log_scan;
+        let last_change = if can_scan {
+            self.log.last_conf_change()
+        } else {
+            self.log.last() // Any unreadable entry may be a change.
+        };
+        if needs_log_scan || last_change > applied {
+            return; // The replica repeats its request later.
+        }
+        self.learn_addresses(membership);
+        let removal_notices = self.lifecycle.removal_notices_mut();
+        // Only notices with the same, newest membership count together. A newer one restarts the count, and an older one is ignored.
+        if removal_notices.senders.is_empty() || membership.index > removal_notices.newest.index {
+            *removal_notices = RemovalNotices {
+                newest: membership.clone(),
+                senders: BTreeMap::from([(from, peer_log)]),
+                term,
+                ..RemovalNotices::default()
+            };
+        } else if membership.index == removal_notices.newest.index {
+            removal_notices.senders.insert(from, peer_log);
+            removal_notices.term = removal_notices.term.max(term);
+        }
+        self.maybe_finish_removal();
+    }
+
+    /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
+    fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
+        // A regular member is listed in its own membership, so only a strictly newer one can show its removal. For any other replica,
+        // a membership with the same index can show it too.
+        let is_regular_member = !self.is_non_member() && !self.group_has_other_incarnation();
+        let is_outdated = if is_regular_member {
+            membership.index <= self.membership.index
+        } else {
+            membership.index < self.membership.index
+        };
+        let configuration = membership.configuration();
+        // A real membership has voters, and its sender has applied it.
+        let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
+        let reports_other_incarnation =
+            membership.has_other_incarnation(self.node, self.incarnation);
+        // A membership that lists this node with another incarnation means another replica, and so lacks this one too.
+        let lacks_this_replica =
+            is_valid && (reports_other_incarnation || !configuration.contains(self.node));
+        // A joining replica on a wiped disk may learn from this report that the group still lists its earlier incarnation. That
+        // news overrides the next two reasons to ignore a report.
+        let reveals_old_incarnation =
+            reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
+        // Reason 1: A replica that waits to be added expects to be missing from the membership.
+        let awaits_addition =
+            self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
+        // Reason 2: The sender has applied less than a leader has reported to this replica, so it may not know of the addition yet.
+        // `leader_reported_index` is `None` until a leader has sent a message, and the comparison is then false.
+        let sender_is_behind = self.is_joining()
+            && !reveals_old_incarnation
+            && Some(applied) < self.lifecycle.leader_reported_index();
+        // A quarantined replica may have forgotten that it was removed and added again. `notice_may_predate_rejoin` keeps it from
+        // accepting a notice of that old removal.
+        if is_outdated
+            || sender_is_behind
+            || awaits_addition
+            || self.notice_may_predate_rejoin(applied)
+        {
+            return false;
+        }
+        lacks_this_replica
+    }
+}

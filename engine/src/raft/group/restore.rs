@@ -1,0 +1,162 @@
+//! The start of a replica from its stored state.
+//!
+//! A **joining** replica waits for its first snapshot, and a **quarantined** one may have lost votes or entries. Both first ask the
+//! group for a recent commit index, their **barrier**. The **preferred leader** is the voter that the group's id selects.
+
+use std::sync::Arc;
+
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use crate::description::{Description, Standing};
+use crate::raft::extensions::barrier::Barrier;
+use crate::raft::extensions::formats::NodeFormat;
+use crate::raft::extensions::history::History;
+use crate::raft::extensions::incarnation::Identity;
+use crate::raft::extensions::quarantine::Quarantine;
+use crate::raft::extensions::quiescence::Quiescence;
+use crate::raft::lifecycle::Lifecycle;
+use crate::raft::log::RaftLog;
+use crate::raft::persistence::Writes;
+use crate::raft::read_index::ReadMode;
+use crate::raft::terms::MAX_TERM;
+use crate::raft::timers::ElectionTimer;
+use crate::raft::{Driver, Group, Role};
+use crate::small_queue::SmallQueue;
+use crate::traits::{Room, StoredGroup};
+use crate::types::{HardState, Index, Moment, Term};
+
+/// The preferred leader's first election timeout after a restart. It gives the peers just enough time to start.
+const RESTART_ELECTION_TICKS: std::ops::Range<u32> = 3..6;
+
+impl Group {
+    /// Creates a replica from its stored state. The replica starts as a follower (Raft §5.2).
+    ///
+    /// - `own` identifies this node and its data directory.
+    /// - `stored` has the hard state and the log.
+    /// - `description` has the stored membership, and the replica's `standing`: whether it is a member, joining or quarantined.
+    ///   The value for "quarantined" is [`Standing::Lost`].
+    /// - `applied` is the last index that the state machine has applied.
+    /// - `is_preferred_leader` makes the replica campaign at once if the group has never had a leader.
+    /// - `seed` determines all random choices, such as election timeouts.
+    pub fn restore(
+        own: Identity,
+        stored: &StoredGroup,
+        description: Description,
+        applied: Index,
+        limits: impl Into<Arc<Limits>>,
+        is_preferred_leader: bool,
+        seed: u64,
+    ) -> Self {
+        let limits = limits.into();
+        let mut log = RaftLog::restore(stored, applied, limits.cache_bytes, limits.apply_rule);
+        let Description {
+            standing,
+            is_witness,
+            mut membership,
+        } = description;
+        let stored_barrier = membership.stored_barrier();
+        let history = History::restore(&mut membership, seed, own.incarnation);
+        let mut rng = SmallRng::seed_from_u64(seed);
+        // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
+        let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
+        let is_quarantined = standing == Standing::Lost || hard_state.is_none();
+        let hard_state = hard_state.unwrap_or_default();
+        let mut lifecycle = Lifecycle::default();
+        // A quarantined or joining replica is no member yet, and needs a barrier. The random number identifies its request for one.
+        // Only a joining replica may reuse a barrier that it has stored before the restart.
+        if is_quarantined {
+            lifecycle.await_membership(
+                Barrier::new(rng.random(), None),
+                Some(Quarantine::default()),
+            );
+        } else if standing == Standing::Joining {
+            lifecycle.await_membership(Barrier::new(rng.random(), stored_barrier), None);
+        }
+        if lifecycle.is_member() {
+            // A stored membership proves that its entry is committed, even if the stored commit index is older. Without this rule:
+            // 1. A single voter adds a peer that has no state yet, and crashes.
+            // 2. After the restart it regards the entry as uncommitted, and needs the peer's acknowledgement.
+            // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
+            log.commit_to(membership.index.min(log.last()));
+        } else if standing != Standing::Lost || log.last() == Index::ZERO {
+            // The replica is joining or quarantined. Its state machine's data is unusable, so nothing is applied until a snapshot arrives.
+            //
+            // The condition exempts a replica that was stored as quarantined and has log entries. Its disk was restored from an older
+            // copy, so its state machine's data is old, but still matches the log.
+            log.mark_state_lost();
+        }
+        let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;
+        let mut group = Self {
+            id: stored.group,
+            node: own.node,
+            incarnation: own.incarnation,
+            limits: Arc::clone(&limits),
+            hard_state: HardState {
+                commit: log.commit(),
+                ..hard_state
+            },
+            log,
+            role: Role::Follower,
+            leader: None,
+            matched: (Term::ZERO, Index::ZERO),
+            configuration: Arc::new(membership.configuration()),
+            is_witness,
+            applied_conf_index: membership.index,
+            membership: Arc::new(membership),
+            election: ElectionTimer {
+                // With read leases, a follower promises its leader to grant no vote during one election timeout. `promise_elapsed` is
+                // the age of that promise in ticks. Promises are not stored, so a restart counts as a new promise.
+                // A replica in term 0 has never had a leader, so its promise starts as expired.
+                promise_elapsed: if hard_state.term == Term::ZERO {
+                    limits.election_ticks
+                } else {
+                    0
+                },
+                campaigns_first: is_preferred_leader,
+                ..ElectionTimer::default()
+            },
+            writes: Writes {
+                hard_state,
+                last_number: 0,
+                pending: SmallQueue::default(),
+            },
+            driver: Driver {
+                now: Moment::UNKNOWN,
+                log_space: Room::Free,
+                apply_bytes: limits.apply_bytes,
+            },
+            rng,
+            failed_reads: 0,
+            forwarded_bytes: 0,
+            effects: None,
+            lifecycle,
+            history,
+            quiescence: Quiescence::default(),
+            format: NodeFormat {
+                supported: own.format,
+                retry_ticks: 0,
+            },
+            transferred_away_in: Term::ZERO,
+            membership_request_elapsed: 0,
+            is_new_initial_member,
+            #[cfg(feature = "scenarios")]
+            has_blank_voters: false,
+        };
+        group.reset_election_timer();
+        // The preferred leader may campaign early after a restart, under three conditions:
+        // - Pre-vote and check-quorum are on, so the campaign cannot depose a working leader.
+        // - `election_priority` is 0. A higher value asks this replica to campaign later than others.
+        // - Reads use no leases (`ReadMode::Index`). With leases, the restarted peers would refuse to vote this early.
+        let may_campaign_early = limits.pre_vote
+            && limits.check_quorum
+            && limits.election_priority == 0
+            && limits.reads == ReadMode::Index;
+        if is_preferred_leader && hard_state.term > Term::ZERO && may_campaign_early {
+            // After a restart of all nodes, the short timeout elects a leader quickly, and spreads the leaders over the nodes.
+            // If only this node was down, the pre-vote fails and shows the leader that the node is back.
+            group.election.timeout = group.rng.random_range(RESTART_ELECTION_TICKS);
+        }
+        group
+    }
+}

@@ -1,0 +1,48 @@
+//! The queues for outgoing messages. A message leaves at once, or when the writes that it depends on are durable (thesis §3.8).
+
+use crate::raft::Group;
+use crate::raft::effects::Effects;
+use crate::raft::message::{AppendResponse, Envelope};
+use crate::raft::rpc::Rpc;
+use crate::types::{Index, NodeId, Term};
+
+impl Group {
+    pub(in crate::raft) fn effects(&mut self) -> &mut Effects {
+        self.effects.get_or_insert_default()
+    }
+
+    pub(in crate::raft) fn envelope(&self, to: NodeId, term: Term, rpc: Rpc) -> Envelope {
+        let (message, term) = messages::encode(rpc, term, self.effects.as_deref());
+        Envelope {
+            group: self.id,
+            from: self.node,
+            to,
+            term,
+            incarnation: 0, // the receiving transport fills this in
+            message,
+        }
+    }
+
+    /// Sends a message without waiting for the disk. The message must not depend on a pending write.
+    pub(in crate::raft) fn send(&mut self, to: NodeId, rpc: Rpc) {
+        self.send_in_term(to, self.hard_state.term, rpc);
+    }
+
+    /// Sends a message with a term other than the current one, as a pre-vote requires.
+    pub(in crate::raft) fn send_in_term(&mut self, to: NodeId, term: Term, rpc: Rpc) {
+        let envelope = self.envelope(to, term, rpc);
+        self.effects().send.push(envelope);
+    }
+
+    /// Sends a message once all of this replica's changes so far are durable, including those not yet in a write (thesis §3.8).
+    pub(in crate::raft) fn send_when_durable(&mut self, to: NodeId, rpc: Rpc) {
+        let envelope = self.envelope(to, self.hard_state.term, rpc);
+        self.effects().send_when_durable.push(envelope);
+    }
+
+    /// Acknowledges that the log matches the leader's up to `last`.
+    pub(in crate::raft) fn acknowledge_up_to(&mut self, leader: NodeId, last: Index) {
+        let response = AppendResponse::Accepted { last };
+        self.send_when_durable(leader, Rpc::AppendEntriesResponse(response));
+    }
+}

@@ -1,0 +1,63 @@
+//! The return to the role of a follower (Raft §5.1), and the record of the current leader.
+
+use crate::raft::effects::Refusal;
+use crate::raft::{Group, Role};
+use crate::types::{NodeId, Term};
+
+impl Group {
+    /// Becomes a follower in `term`. A newer term clears the vote (Raft §5.1).
+    pub(in crate::raft) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
+        assert!(
+            term >= self.hard_state.term,
+            "a replica follows no earlier term"
+        );
+        self.end_leadership();
+        if term > self.hard_state.term {
+            self.hard_state.term = term;
+            self.hard_state.vote = None;
+        }
+        let was_follower = matches!(self.role, Role::Follower);
+        self.role = Role::Follower;
+        self.set_leader(leader);
+        // A candidate's newer term alone does not reset a follower's timer. Only a granted vote does (Raft Figure 2). Otherwise:
+        // 1. In a group of two, the member with the shorter log has the shorter timeout.
+        // 2. It is refused, and campaigns again in a newer term.
+        // 3. Each new term resets the timer of the member with the longer log, so no leader is ever elected.
+        if !was_follower || leader.is_some() {
+            self.reset_election_timer();
+        }
+    }
+
+    /// Cleans up before a leader steps down: wakes quiesced peers, and refuses the pending reads so that their clients retry.
+    pub(in crate::raft) fn end_leadership(&mut self) {
+        self.wake_peers(|_, _| true); // selects all peers
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        // A transfer is recorded in `transferred_away_in`, which keeps this replica from asking for the leadership back.
+        // Two kinds of transfer are not recorded:
+        // - The target has requested the transfer, in order to spread the leaders over the nodes (`preferred_transferee` is set).
+        // - This replica has had to give up the leadership, because it cannot apply entries.
+        let has_transferred_leadership = leader.timeout_now_sent
+            && leader.transferee.is_some()
+            && leader.preferred_transferee.is_none();
+        for reader in leader.reads.take_all() {
+            self.respond_to_read(reader, Err(Refusal::NoLeader));
+        }
+        if has_transferred_leadership && !self.cannot_apply() {
+            self.transferred_away_in = self.hard_state.term;
+        }
+    }
+
+    pub(in crate::raft) fn set_leader(&mut self, leader: Option<NodeId>) {
+        let is_leader = matches!(self.role, Role::Leader(_));
+        assert_eq!(
+            leader == Some(self.node),
+            is_leader,
+            "only a leader names itself"
+        );
+        self.election.is_leader_down = false;
+        self.leader = leader;
+        self.effects().leader = Some((self.hard_state.term, leader));
+    }
+}

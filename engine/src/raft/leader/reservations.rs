@@ -1,0 +1,51 @@
+//! The limit on the total size of a leader's unapplied proposals.
+//!
+//! A proposal reserves its bytes before it is appended, and releases them when it is applied.
+
+use super::Leader;
+use crate::raft::effects::Refusal;
+use crate::types::Index;
+
+impl Leader {
+    /// Reserves `bytes` of the limit for unapplied proposals, after releasing the applied ones.
+    ///
+    /// Any proposal fits while nothing is reserved, so that a proposal larger than the limit is not refused forever.
+    /// An empty proposal always fits.
+    pub(in crate::raft) fn reserve_bytes(
+        &mut self,
+        applied: Index,
+        bytes: usize,
+        limit: usize,
+    ) -> Result<(), Refusal> {
+        self.release_reservations(applied);
+        if self.reserved_bytes > 0 && bytes > 0 && self.reserved_bytes + bytes > limit {
+            return Err(Refusal::Busy);
+        }
+        self.reserved_bytes += bytes;
+        self.unassigned_bytes = bytes;
+        Ok(())
+    }
+
+    /// Releases the reservations of the proposals up to `applied`.
+    pub(in crate::raft) fn release_reservations(&mut self, applied: Index) {
+        while let Some(&(_, bytes)) = self
+            .reservations
+            .front()
+            .filter(|(index, _)| *index <= applied)
+        {
+            self.reservations.pop_front();
+            self.reserved_bytes -= bytes;
+        }
+    }
+
+    /// Returns the total size of the unapplied proposals.
+    pub(in crate::raft) fn reserved_bytes(&self) -> usize {
+        self.reserved_bytes
+    }
+
+    /// Assigns the last reservation to the entry at `index`.
+    pub(in crate::raft) fn assign_reservation(&mut self, index: Index) {
+        let bytes = std::mem::take(&mut self.unassigned_bytes);
+        self.reservations.push_back((index, bytes));
+    }
+}

@@ -1,0 +1,116 @@
+//! The leader's timers, and the check that a quorum still responds (thesis §6.2).
+//!
+//! A **quorum recovery** shrinks a group that has lost its quorum to the members that remain, the **survivors**. A configuration
+//! change is **pending** from its append until it is applied. A **witness** is a voter that stores only entry headers.
+
+use super::WITNESS_DELAY_TICKS;
+use crate::raft::quorum::{VoteResult, joint_vote};
+use crate::raft::{Group, Role};
+
+impl Group {
+    /// Runs the leader's timers: the quorum check once per election timeout, and the heartbeats. The leader also steps down if its
+    /// disk is stuck, which means that a log write has been pending for too long.
+    pub(in crate::raft) fn on_leader_tick(&mut self) {
+        self.election.leaderless_ticks = 0;
+        self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
+        self.election.elapsed += 1;
+        if self.election.elapsed >= self.limits.election_ticks {
+            self.election.elapsed = 0;
+            let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
+            // A recovery has no quorum to check. It needs every survivor instead.
+            let steps_down = if self.is_recovering() {
+                self.has_silent_survivor()
+            } else {
+                lacks_quorum
+            };
+            if steps_down {
+                self.become_follower(self.hard_state.term, None); // thesis §6.2
+                return;
+            }
+            if let Role::Leader(leader) = &mut self.role {
+                leader.transferee = None; // the transfer has timed out (thesis §3.10)
+            }
+        }
+        if self.has_stuck_disk() {
+            self.become_follower(self.hard_state.term, None);
+            return;
+        }
+        // After a quorum recovery, commits wait until the read lease of any former leader has ended.
+        let was_waiting_for_lease_end = self.awaits_lease_end();
+        let Role::Leader(leader) = &mut self.role else {
+            return;
+        };
+        leader.ticks += 1;
+        if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
+            // The older sample advances, so witnesses may now be sent entries that have waited for a lagging voter.
+            leader.recent_last_indexes = [leader.recent_last_indexes[1], self.log.last()];
+            leader.schedule_entries(&self.configuration.witnesses);
+        }
+        leader.heartbeat_elapsed += 1;
+        if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
+            leader.heartbeat_elapsed = 0;
+            let is_skipped = leader.try_skip_heartbeats(self.log.last(), &self.limits);
+            if self.maybe_quiesce() {
+                return;
+            }
+            if !is_skipped {
+                self.send_heartbeats();
+            }
+        }
+        if was_waiting_for_lease_end {
+            self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
+        }
+        // The periodic work of the extensions.
+        self.prune_term_marks();
+        self.record_incarnations();
+        self.maybe_leave_joint();
+        self.advance_recovery();
+        self.transfer_if_unable_to_apply();
+    }
+
+    /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
+    ///
+    /// The leader removes the other members one by one. The result turns false as soon as the survivors are a quorum of the members
+    /// that are left (`recovery_commit_limit` is then `None`). Check-quorum must apply again from then on. A leader that lost a survivor
+    /// would otherwise never step down, and would prevent another recovery.
+    pub(in crate::raft) fn is_recovering(&self) -> bool {
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        let survivors = leader.survivors.as_ref();
+        survivors.is_some_and(|survivors| self.recovery_commit_limit(survivors).is_some())
+    }
+
+    /// Whether check-quorum applies. Even if the settings disable it, it applies while a configuration change is pending. Without
+    /// that rule, this could happen:
+    ///
+    /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
+    /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
+    fn needs_quorum_check(&self) -> bool {
+        self.limits.check_quorum || self.pending_configuration().is_some()
+    }
+
+    /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
+    ///
+    /// A voter's responses do not count if a pending change takes its vote away, and it has also declined this leader's snapshot.
+    /// Its node may then have replaced the replica with an empty one already. An empty replica responds, but acknowledges no entries.
+    fn check_quorum_active(&mut self) -> bool {
+        let pending = self.pending_configuration();
+        let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));
+        let Role::Leader(leader) = &mut self.role else {
+            return false;
+        };
+        let node = self.node;
+        // The check is tallied like an election: an active member votes `Some(true)`, and any other member `Some(false)`.
+        let is_active = |id| {
+            let peer = leader.peers.get(&id);
+            let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
+            Some(id == node || counted.is_some_and(|peer| peer.recent_active))
+        };
+        let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
+        for (_, peer) in &mut leader.peers {
+            peer.recent_active = false;
+        }
+        has_quorum
+    }
+}

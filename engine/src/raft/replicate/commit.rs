@@ -1,0 +1,167 @@
+//! The leader's commit index, and its announcement to the peers (Raft §5.3, §5.4).
+//!
+//! Two rules go beyond the paper:
+//! - A pending configuration change, which is appended but not applied yet, limits the commit index.
+//! - After a loss of quorum, an operator can force a *quorum recovery*, and names the remaining members (the *survivors*). The leader
+//!   then removes the lost members. Until the survivors are a quorum of the configuration, an entry commits when all of them have it.
+//!
+//! A *witness* is a voter that stores only entry headers and cannot lead. A *voter with data* is any other voter
+//! (`Configuration::may_lead`). The *halves* of a configuration are the incoming and the outgoing voters of joint consensus (Raft §6).
+//! The outgoing half is empty at other times.
+
+use crate::raft::membership::Configuration;
+use crate::raft::progress::Wanted;
+use crate::raft::quorum::{blocking_index, joint_index};
+use crate::raft::{CommitNotice, Group, Role};
+use crate::types::{Index, NodeId};
+
+impl Group {
+    /// Advances the commit index to the highest entry that is durable on a quorum. Returns whether it has advanced.
+    ///
+    /// That entry must be of the current term. An entry of an earlier term can still be overwritten even if a majority stores it
+    /// (Raft §5.4.2, Figure 8). The leader counts its own log only up to the durable index (thesis §10.2.1).
+    pub(in crate::raft) fn maybe_commit(&mut self) -> bool {
+        // If a quorum recovery has forced this leader's election, the former leader may still serve reads under its lease.
+        if self.awaits_lease_end() {
+            return false;
+        }
+        let Role::Leader(leader) = &self.role else {
+            return false;
+        };
+        let (node, durable) = (self.node, self.log.durable());
+        let matched = |id| {
+            if id == node {
+                durable
+            } else {
+                leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
+            }
+        };
+        // `recovery_limit` is `None` except in a quorum recovery. It is the last index that the survivors may commit without a quorum.
+        let survivors = leader.survivors.as_ref();
+        let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
+        // `replicated` is the highest index that enough replicas hold. `commit_limit` may keep the commit index below it.
+        let (replicated, commit_limit) = if let Some(limit) = recovery_limit {
+            let peers = leader.peers.values().map(|peer| peer.matched);
+            (peers.fold(limit.min(durable), Index::min), limit) // a quorum recovery needs all survivors
+        } else if let Some(index) = joint_index(self.configuration.halves(), matched) {
+            (index, self.pending_change_commit_limit(&matched))
+        } else {
+            return false;
+        };
+        // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
+        let is_current_term = self.log.term(replicated) == Some(self.hard_state.term);
+        // In a quorum recovery, the term does not matter once all survivors hold the log up to `recovery_limit`.
+        let has_reached_recovery_limit = recovery_limit == Some(replicated);
+        let may_commit = is_current_term || has_reached_recovery_limit;
+        if !may_commit || !self.log.commit_to(replicated.min(commit_limit)) {
+            return false;
+        }
+        let urgent = self.urgent_commit();
+        if let Role::Leader(leader) = &mut self.role {
+            for (_, peer) in &mut leader.peers {
+                if peer.needs_commit_at_once(urgent) {
+                    peer.schedule(Wanted::Append);
+                }
+            }
+        }
+        self.advance_reads(); // reads wait for the first commit of the term
+        true
+    }
+
+    /// Returns the index up to which commits are *urgent*: all peers are told of them at once, in an extra append if necessary.
+    ///
+    /// With `CommitNotice::AtOnce`, all commits are urgent. With [`CommitNotice::OnDemand`], only those up to the last configuration
+    /// change are. A peer learns of a later commit with the next append or heartbeat, unless one of its clients waits for that commit.
+    pub(super) fn urgent_commit(&self) -> Index {
+        match (&self.role, self.limits.commit_notice) {
+            (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
+            _ => Index(u64::MAX),
+        }
+    }
+
+    /// Records that a client of peer `node` waits for `index`, so that the peer learns of its commit without delay.
+    pub(in crate::raft) fn record_waiting_client(&mut self, node: NodeId, index: Index) {
+        if let Role::Leader(leader) = &mut self.role
+            && let Some(peer) = leader.peers.get_mut(&node)
+        {
+            peer.record_waiting_client(index);
+            if self.limits.commit_notice == CommitNotice::OnDemand
+                && peer.can_bump_commit(index.min(self.log.commit()))
+            {
+                peer.schedule(Wanted::Append);
+            }
+        }
+    }
+
+    /// Returns the upper bound for the commit index while a configuration change is pending.
+    ///
+    /// A voter that the change does not remove is a *remaining* voter. An entry after the change commits only when every majority
+    /// includes a remaining voter that holds the entry.
+    ///
+    /// The rule exists for peers that run release 0.4.0 or earlier. If the change removes such a peer, the peer ignores its own later
+    /// entries when it decides on a vote. Without the rule, a committed entry could be lost:
+    ///
+    /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
+    /// 2. L and X have both entries, so they are committed.
+    /// 3. L fails, and X elects Y, which lacks the second entry.
+    ///
+    /// The rule does not wait for a member that the change adds, because that member is sent nothing before the change is applied.
+    ///
+    /// After a restart, any unapplied entry may be such a change. Nothing commits until those entries have been scanned for changes.
+    fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
+        let end = self.log.last();
+        if self.log.has_unscanned_entries() {
+            return self.log.commit();
+        }
+        let Some((index, next)) = self.pending_configuration() else {
+            return end; // no change is pending, so there is no bound
+        };
+        if !self.has_electable_voter_after(index, &next, matched) {
+            return index.prev();
+        }
+        let halves = self.configuration.halves();
+        let mut voters = halves.into_iter().flatten();
+        if voters.all(|&id| next.votes(id)) {
+            return end; // the change removes no voter
+        }
+        // `blocking_index` returns the highest index that some remaining voter holds in every majority of one half. The better half
+        // counts, because a candidate needs a majority of both.
+        let on_remaining_voters = halves
+            .iter()
+            .map(|half| blocking_index(half, |id| next.votes(id), matched))
+            .max()
+            .unwrap_or_default();
+        // The remaining voters must hold an entry of the current term, as in Raft's Figure 8. Otherwise:
+        // 1. The log has the change, then entry A of an earlier term, and then entry B of this term.
+        // 2. The remaining voters hold A, but B reaches a quorum only with the removed voter. A is committed.
+        // 3. The removed voter helps to elect a candidate that has the change and a later last term than A's, but lacks A.
+        if self.log.term(on_remaining_voters) != Some(self.hard_state.term) {
+            return index; // the change itself may commit, but no later entry
+        }
+        on_remaining_voters.max(index)
+    }
+
+    /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`. The change must not
+    /// commit earlier. Otherwise:
+    ///
+    /// 1. A group has voters A and B with data, and a witness. A and the witness hold the change that removes A.
+    /// 2. The change is committed and applied.
+    /// 3. B lacks the change, so the witness refuses to vote for it. The group never elects a leader.
+    fn has_electable_voter_after(
+        &self,
+        index: Index,
+        next: &Configuration,
+        matched: &impl Fn(NodeId) -> Index,
+    ) -> bool {
+        let all = next.all();
+        let mut data_voters = all.iter().filter(|&&id| next.may_lead(id));
+        index <= self.log.commit() // a committed change cannot be held back
+            || self.configuration.witnesses.is_empty() // every quorum has data then
+            || data_voters.any(|&id| matched(id) >= index)
+    }
+
+    /// Whether an entry of the current term is committed. The commit index then covers all commits of earlier leaders (Raft §8).
+    pub(in crate::raft) fn has_committed_in_term(&self) -> bool {
+        self.log.term(self.log.commit()) == Some(self.hard_state.term)
+    }
+}
