@@ -1,6 +1,6 @@
 //! Configuration changes, and the memberships that result from them (Raft §6, and chapter 4 of Ongaro's thesis).
 //!
-//! A [`Membership`] is a configuration together with further data on each member, such as its address.
+//! A [`Membership`](super::membership::Membership) is a configuration together with further data on each member, such as its address.
 //!
 //! A change is a log entry. It takes effect when it is **applied**, as in etcd. In the Raft paper, it takes effect when it is
 //! appended. A leader appends the next change only after applying the previous one. Three rules make this safe:
@@ -29,6 +29,7 @@ mod encoding;
 
 use std::collections::BTreeMap;
 
+use super::membership::MAX_MEMBERS;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
@@ -83,7 +84,8 @@ pub struct ConfChange {
     pub transition: Transition,
     /// The steps of the change, which are applied in order.
     pub changes: Vec<Change>,
-    /// If set, the change is refused unless the current membership comes from the entry at this index ([`Membership::index`]).
+    /// If set, the change is refused unless the current membership comes from the entry at this index
+    /// ([`Membership::index`](super::membership::Membership::index)).
     pub expected: Option<Index>,
     /// The addresses of new and moved members.
     pub addresses: BTreeMap<NodeId, PeerAddress>,

@@ -15,6 +15,15 @@ use crate::block::{Block, EntryKind};
 use crate::traits::Room;
 use crate::types::{Index, NodeId, Term};
 
+/// An append that has matched the follower's log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct MatchedAppend {
+    /// The term of the leader that has sent it.
+    term: Term,
+    /// The index up to which the two logs match.
+    last: Index,
+}
+
 impl Group {
     /// Handles an append from the leader of the current term (Raft Figure 2, `AppendEntries`).
     pub(super) fn on_append(
@@ -62,10 +71,11 @@ impl Group {
         }
         // This log now matches the leader's up to `last`. Any later entries may be stale, so they are not committed or acknowledged.
         let last = blocks.last().map_or(prev_index, Block::last);
-        // `self.matched` holds the leader's term and the last index of the latest matching append.
-        let previous_match = std::mem::replace(&mut self.matched, (self.hard_state.term, last));
+        let term = self.hard_state.term;
+        let is_same_match = self.latest_match == MatchedAppend { term, last };
+        self.latest_match = MatchedAppend { term, last };
         let has_new_commit = self.log.commit_to(commit.min(last));
-        if has_new_commit && has_space && blocks.is_empty() && previous_match == self.matched {
+        if has_new_commit && has_space && blocks.is_empty() && is_same_match {
             // Only the commit index is new: the previous append has matched up to the same index, so no response is needed. If the
             // acknowledgement of that append was lost, the leader probes again.
             return;
@@ -122,7 +132,7 @@ impl Group {
     /// - If the membership records this incarnation, the match index can be trusted, and the limit is the end of the log.
     /// - Otherwise, the limit is the end of the latest append of this leader that has matched this log.
     pub(super) fn heartbeat_commit_limit(&self) -> Index {
-        let (term, last) = self.matched;
+        let MatchedAppend { term, last } = self.latest_match;
         if self.is_own_incarnation_recorded() {
             self.log.last()
         } else if term == self.hard_state.term {

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! A leader **stages** new entries one by one, and then **seals** them into a block. A [`Block`] is a run of entries of one term,
-//! encoded once for both the disk and the peers. Entries that have left the cache are read from storage, through a [`Source`].
+//! encoded once for both the disk and the peers. Entries that have left the cache are read from storage, through a
+//! [`Source`](super::effects::Source).
 //!
 //! This type writes nothing itself. It collects its changes, and the caller takes them for the **next write** to storage.
 //!
@@ -108,11 +109,18 @@ pub struct RaftLog {
     apply_batches: SmallQueue<(Index, usize)>,
     /// The unapplied configuration changes, except for those in unscanned entries.
     conf_changes: VecDeque<(Index, ConfChange)>,
-    /// The pair `(last_scanned, scan_end)`. The unapplied entries after `last_scanned` and up to `scan_end` are unscanned.
-    /// `scan_end` starts as the last index that was restored from storage.
-    unscanned: (Index, Index),
+    /// The progress of the search for configuration changes in the entries from before the restart.
+    scan: Scan,
     /// The number of truncations and snapshot installations.
     rewrites: u64,
+}
+
+/// The bounds of the *unscanned* entries: the unapplied ones after `last_scanned` and up to `end`.
+#[derive(Debug, Default)]
+struct Scan {
+    last_scanned: Index,
+    /// The last entry that was restored from storage, and has not been deleted since.
+    end: Index,
 }
 
 impl RaftLog {
@@ -169,7 +177,10 @@ impl RaftLog {
             apply_rule,
             apply_batches: SmallQueue::default(),
             conf_changes: VecDeque::new(),
-            unscanned: (Index::ZERO, last),
+            scan: Scan {
+                last_scanned: Index::ZERO,
+                end: last,
+            },
             rewrites: 0,
         }
     }

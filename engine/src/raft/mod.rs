@@ -87,6 +87,7 @@ use self::effects::{Effects, Input, Source};
 use self::extensions::formats::NodeFormat;
 use self::extensions::history::History;
 use self::extensions::quiescence::Quiescence;
+use self::follower::MatchedAppend;
 use self::leader::Leader;
 use self::lifecycle::Lifecycle;
 use self::log::RaftLog;
@@ -134,12 +135,12 @@ pub struct Group {
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
     leader: Option<NodeId>,
-    /// The latest append that matched this follower's log, as `(the leader's term, the append's last index)`. It has two uses:
+    /// The latest append that matched this follower's log. It has two uses:
     ///
     /// - The follower recognises an append that only raises the commit index.
     /// - The index caps what a heartbeat may commit, until the membership records this node's `incarnation`. Before that, the leader
     ///   cannot detect a wiped disk, and may assume that this node still has entries that it has lost.
-    matched: (Term, Index),
+    latest_match: MatchedAppend,
 
     // Membership (thesis ch. 4)
     /// The members after the last applied change. A change in the log has no effect until it is applied.
@@ -164,7 +165,8 @@ pub struct Group {
     rng: SmallRng,
     /// The number of consecutive failures to read entries from storage.
     failed_reads: u32,
-    /// A follower forwards proposals to the leader in batches. This is the size in bytes of the last queued batch ([`Rpc::Propose`]).
+    /// A follower forwards proposals to the leader in batches. This is the size in bytes of the last queued batch
+    /// ([`Rpc::Propose`](rpc::Rpc::Propose)).
     forwarded_bytes: usize,
     /// The effects of the steps since the last [`Group::take_effects`]. An idle group allocates none.
     effects: Option<Box<Effects>>,

@@ -81,7 +81,7 @@ impl Group {
     pub(super) fn best_transferee(
         &self,
         rotation: u64,
-        is_eligible: impl Fn(&super::Progress) -> bool,
+        is_eligible: impl Fn(&super::progress::Progress) -> bool,
     ) -> Option<(NodeId, Index)> {
         let candidates = self.progress();
         let candidates =

@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::{Change, ChangeError, ConfChange, Transition};
 use crate::raft::membership::{Joint, MAX_MEMBERS, Member, MemberRole, Membership};
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
-use super::{Change, ChangeError, ConfChange, Transition};
 
 impl Membership {
     /// Returns the membership that results from `change`, which is the entry at `index`.

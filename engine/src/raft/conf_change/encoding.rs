@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::raft::membership::{MAX_MEMBERS, MembershipError, put_address, put_formats, put_incarnations, take_address, take_formats, take_incarnations};
-use crate::types::{Index, NodeId};
 use super::{Change, ConfChange, Transition};
+use crate::raft::membership::{
+    MAX_MEMBERS, MembershipError, put_address, put_formats, put_incarnations, take_address,
+    take_formats, take_incarnations,
+};
+use crate::types::{Index, NodeId};
 
 /// The encoding version of a change whose `formats` are empty.
 const ENCODING_VERSION: u8 = 2;

@@ -71,12 +71,12 @@ impl Group {
     /// Whether this replica's incarnation may vote. An uncounted replica may do so only if the candidate has applied a newer
     /// configuration than the one that excludes the replica.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
-        // For an uncounted replica, `known` is the membership that excludes it: the one in a removal notice, or else the applied one.
-        // Both `known.index` and `request.configuration` are the log index of a last applied configuration change.
-        let known = self
-            .report_of_other_incarnation()
-            .unwrap_or(&self.membership);
-        !self.group_has_other_incarnation() || request.configuration > known.index
+        if !self.group_has_other_incarnation() {
+            return true;
+        }
+        let reported = self.report_of_other_incarnation();
+        let excluding_membership = reported.unwrap_or(&self.membership);
+        request.configuration > excluding_membership.index
     }
 
     /// Whether the applied membership has recorded this node's current incarnation. It is always true if this node has none (0).

@@ -9,7 +9,7 @@
 //!    another with a `WakeUp` message. Without any such event, the quiescence times out after some hours.
 //!
 //! `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. The public API says "rest" for quiescence, so the `Quiesce`
-//! that this module sends as an [`Rpc`] arrives as the [`Message`] variant `Rest`.
+//! that this module sends as an [`Rpc`](crate::raft::rpc::Rpc) arrives as the [`Message`](crate::raft::message::Message) variant `Rest`.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. A leader that uses read leases never quiesces, because heartbeats renew its lease.

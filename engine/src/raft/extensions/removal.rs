@@ -27,7 +27,8 @@
 //! - The node's disk was **wiped**. Each data directory has a random id, its [**incarnation**](super::incarnation), which the
 //!   membership records. After a wipe, the membership has an **other incarnation** of the node: the id of the earlier directory.
 //! - An operator has forced a minority of the group to continue alone, which is a [**quorum recovery**](super::recovery). Each
-//!   recovery raises the term by a large, fixed amount, so [`recovery_count`] can derive the number of recoveries from a term.
+//!   recovery raises the term by a large, fixed amount, so [`recovery_count`](super::recovery::recovery_count) can derive the number
+//!   of recoveries from a term.
 //!
 //! # Joining replicas
 //!

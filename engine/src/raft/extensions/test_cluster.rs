@@ -12,13 +12,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::incarnation::Identity;
 use super::lineage::{HistorySummary, Lineage, Mark};
 use crate::block::{Block, EntryKind};
 use crate::description::Description;
 use crate::raft::effects::Input;
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::message::{Envelope, Message};
-use crate::raft::{Group, Identity, Limits, RoleName};
+use crate::raft::{Group, Limits, RoleName};
 use crate::traits::{GroupWrite, PeerAddress, StoredGroup};
 use crate::types::{GroupId, HardState, Index, NodeId, Term};
 

@@ -10,7 +10,7 @@ use crate::traits::Room;
 use crate::types::{HardState, Index, Moment, NodeId, Term};
 
 impl Group {
-    /// Sets the clock, as [`Input::Time`] does.
+    /// Sets the clock, as [`Input::Time`](crate::raft::effects::Input::Time) does.
     pub(crate) fn set_time(&mut self, now: Moment) {
         self.driver.now = now.max(self.driver.now);
     }

@@ -15,7 +15,9 @@ use crate::raft::extensions::history::History;
 use crate::raft::extensions::incarnation::Identity;
 use crate::raft::extensions::quarantine::Quarantine;
 use crate::raft::extensions::quiescence::Quiescence;
+use crate::raft::follower::MatchedAppend;
 use crate::raft::lifecycle::Lifecycle;
+use crate::raft::limits::Limits;
 use crate::raft::log::RaftLog;
 use crate::raft::persistence::Writes;
 use crate::raft::read_index::ReadMode;
@@ -99,7 +101,7 @@ impl Group {
             log,
             role: Role::Follower,
             leader: None,
-            matched: (Term::ZERO, Index::ZERO),
+            latest_match: MatchedAppend::default(),
             configuration: Arc::new(membership.configuration()),
             is_witness,
             applied_conf_index: membership.index,
@@ -144,19 +146,26 @@ impl Group {
             has_blank_voters: false,
         };
         group.reset_election_timer();
+        if is_preferred_leader && hard_state.term > Term::ZERO {
+            group.shorten_first_election_timeout();
+        }
+        group
+    }
+
+    /// Shortens the election timeout of a preferred leader that has restarted, if the settings allow it.
+    fn shorten_first_election_timeout(&mut self) {
         // The preferred leader may campaign early after a restart, under three conditions:
         // - Pre-vote and check-quorum are on, so the campaign cannot depose a working leader.
         // - `election_priority` is 0. A higher value asks this replica to campaign later than others.
         // - Reads use no leases (`ReadMode::Index`). With leases, the restarted peers would refuse to vote this early.
-        let may_campaign_early = limits.pre_vote
-            && limits.check_quorum
-            && limits.election_priority == 0
-            && limits.reads == ReadMode::Index;
-        if is_preferred_leader && hard_state.term > Term::ZERO && may_campaign_early {
+        let may_campaign_early = self.limits.pre_vote
+            && self.limits.check_quorum
+            && self.limits.election_priority == 0
+            && self.limits.reads == ReadMode::Index;
+        if may_campaign_early {
             // After a restart of all nodes, the short timeout elects a leader quickly, and spreads the leaders over the nodes.
             // If only this node was down, the pre-vote fails and shows the leader that the node is back.
-            group.election.timeout = group.rng.random_range(RESTART_ELECTION_TICKS);
+            self.election.timeout = self.rng.random_range(RESTART_ELECTION_TICKS);
         }
-        group
     }
 }

@@ -1,5 +1,6 @@
 //! The queues for outgoing messages. A message leaves at once, or when the writes that it depends on are durable (thesis §3.8).
 
+use crate::compat::messages;
 use crate::raft::Group;
 use crate::raft::effects::Effects;
 use crate::raft::message::{AppendResponse, Envelope};

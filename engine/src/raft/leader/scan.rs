@@ -12,7 +12,8 @@ impl Group {
     ///
     /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
     /// - A replica that a peer has notified of its removal.
-    /// - A replica whose state machine cannot apply entries, but which may have to lead for a while ([`refill`](crate::raft::extensions::refill)).
+    /// - A replica whose state machine cannot apply entries, but which may have to lead for a while
+    ///   ([`refill`](crate::raft::extensions::refill)).
     /// - A replica that must acknowledge entries, and whose log may hold an uncommitted change. Its acknowledgement could commit the
     ///   removal of the last voter that has the state machine's data.
     /// - A voter that may have to issue a *barrier* in place of the leader ([`barrier`](crate::raft::extensions::barrier)).

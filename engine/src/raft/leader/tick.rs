@@ -4,7 +4,6 @@
 //! change is **pending** from its append until it is applied. A **witness** is a voter that stores only entry headers.
 
 use super::WITNESS_DELAY_TICKS;
-use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::{Group, Role};
 
 impl Group {
@@ -43,7 +42,8 @@ impl Group {
         leader.ticks += 1;
         if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
             // The older sample advances, so witnesses may now be sent entries that have waited for a lagging voter.
-            leader.recent_last_indexes = [leader.recent_last_indexes[1], self.log.last()];
+            let [_, newer_sample] = leader.recent_last_indexes;
+            leader.recent_last_indexes = [newer_sample, self.log.last()];
             leader.schedule_entries(&self.configuration.witnesses);
         }
         leader.heartbeat_elapsed += 1;
@@ -101,13 +101,12 @@ impl Group {
             return false;
         };
         let node = self.node;
-        // The check is tallied like an election: an active member votes `Some(true)`, and any other member `Some(false)`.
         let is_active = |id| {
             let peer = leader.peers.get(&id);
             let counted = peer.filter(|peer| !(peer.has_declined_snapshot && is_losing_vote(id)));
-            Some(id == node || counted.is_some_and(|peer| peer.recent_active))
+            id == node || counted.is_some_and(|peer| peer.recent_active)
         };
-        let has_quorum = joint_vote(self.configuration.halves(), is_active) == VoteResult::Won;
+        let has_quorum = self.configuration.has_quorum_of(is_active);
         for (_, peer) in &mut leader.peers {
             peer.recent_active = false;
         }

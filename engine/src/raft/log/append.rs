@@ -11,7 +11,7 @@ use crate::raft::log::cache::{blocks_before, push_block};
 use crate::types::{Index, Term};
 
 /// The payload size at which the staged entries are sealed into a block.
-const SEAL_BYTES: usize = 1 << 20;
+pub(super) const SEAL_BYTES: usize = 1 << 20;
 
 impl RaftLog {
     /// Appends one entry on a leader, and returns its index.
@@ -86,7 +86,7 @@ impl RaftLog {
     fn first_missing_index(&self, block: &Block) -> Option<Index> {
         let mut at = block.first();
         while at <= block.last() {
-            if at > self.compacted.0 && self.term(at) != Some(block.term()) {
+            if at > self.compacted_index() && self.term(at) != Some(block.term()) {
                 return Some(at);
             }
             at = at.next();
@@ -104,7 +104,7 @@ impl RaftLog {
         ); // Raft §5.4
         self.last = from.prev();
         self.durable = self.durable.min(self.last);
-        while self.terms.back().is_some_and(|run| run.0 >= from) {
+        while self.terms.back().is_some_and(|&(first, _)| first >= from) {
             self.terms.pop_back();
         }
         self.rewrites += 1;
@@ -114,8 +114,7 @@ impl RaftLog {
         if from <= self.unreadable {
             self.unreadable = Index::ZERO; // that entry is deleted
         }
-        let (_, scan_end) = &mut self.unscanned;
-        *scan_end = self.last.min(*scan_end);
+        self.scan.end = self.scan.end.min(self.last);
         self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
     }
 

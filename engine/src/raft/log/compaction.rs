@@ -1,6 +1,6 @@
 //! The removal of entries that a snapshot covers (Raft §7): a prefix of the log, or all of it.
 
-use super::RaftLog;
+use super::{RaftLog, Scan};
 use crate::raft::log::cache::Cache;
 use crate::types::{Index, Term};
 
@@ -29,7 +29,7 @@ impl RaftLog {
         self.unreadable = Index::ZERO;
         self.apply_batches.clear();
         self.conf_changes.clear();
-        self.unscanned = (Index::ZERO, Index::ZERO);
+        self.scan = Scan::default();
     }
 
     /// Discards the entries up to `index`, which must be applied (Raft §7). Returns whether any entry was discarded.

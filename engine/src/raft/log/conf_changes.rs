@@ -19,27 +19,25 @@ impl RaftLog {
     /// `in_force` is the index of the last change that has taken effect. The applied index may be lower, for example after the
     /// state machine has lost its data.
     pub fn has_waiting_conf_change(&self, in_force: Index) -> bool {
-        // A waiting change lies in the range `(in_force, commit]`. The result is true in either of two cases:
-        // 1. That range overlaps the unscanned entries, which are `(max(applied, unscanned.0), unscanned.1]`.
-        // 2. That range holds a known change.
-        let mut changes = self.conf_changes.iter();
-        self.applied.max(self.unscanned.0).max(in_force) < self.commit.min(self.unscanned.1)
-            || changes.any(|&(index, _)| in_force < index && index <= self.commit)
+        let is_waiting = |index| in_force < index && index <= self.commit;
+        let mut known_changes = self.conf_changes.iter();
+        self.has_unscanned_in(self.applied.max(in_force), self.commit)
+            || known_changes.any(|&(index, _)| is_waiting(index))
     }
 
     /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
     pub(crate) fn has_unscanned_entries(&self) -> bool {
-        self.has_unscanned_after(self.applied)
+        self.has_unscanned_in(self.applied, self.last)
     }
 
     /// Whether an uncommitted entry from before the restart still has to be scanned for a configuration change.
     pub(crate) fn has_unscanned_uncommitted(&self) -> bool {
-        self.has_unscanned_after(self.commit)
+        self.has_unscanned_in(self.commit, self.last)
     }
 
-    fn has_unscanned_after(&self, index: Index) -> bool {
-        let (last_scanned, scan_end) = self.unscanned;
-        index.max(last_scanned) < scan_end.min(self.last)
+    /// Whether the scan has yet to read an entry after `after` and up to `up_to`.
+    fn has_unscanned_in(&self, after: Index, up_to: Index) -> bool {
+        after.max(self.scan.last_scanned) < up_to.min(self.scan.end)
     }
 
     /// Scans the entries from before the restart for configuration changes, as far as they can be read without waiting.
@@ -50,10 +48,12 @@ impl RaftLog {
         &mut self,
         source: &mut dyn Source,
     ) -> Result<(), LogError> {
-        let (mut last_scanned, scan_end) = self.unscanned;
-        let end = scan_end.min(self.last);
+        let end = self.scan.end.min(self.last);
         while self.has_unscanned_entries() {
-            let last_skipped = self.applied.max(self.compacted_index()).max(last_scanned);
+            let last_skipped = self
+                .applied
+                .max(self.compacted_index())
+                .max(self.scan.last_scanned);
             let blocks = self.blocks(last_skipped.next(), end, SCAN_READ_BYTES, source)?;
             let Some(last_read) = blocks.last().map(Block::last) else {
                 break; // a read is in progress, and the caller calls again when it completes
@@ -64,8 +64,7 @@ impl RaftLog {
                     .partition_point(|(known, _)| *known < index);
                 self.conf_changes.insert(at, (index, change));
             }
-            last_scanned = last_read;
-            self.unscanned = (last_scanned, scan_end);
+            self.scan.last_scanned = last_read;
         }
         Ok(())
     }

@@ -3,6 +3,7 @@
 mod apply;
 
 use super::super::conf_change::{Change, Transition};
+use super::append::SEAL_BYTES;
 use super::*;
 use crate::traits::LogError;
 use crate::types::{GroupId, HardState, NodeId};

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Member, MemberRole, Membership};
+use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::types::NodeId;
 
 /// The sets of members from which quorums are formed.
@@ -21,7 +22,7 @@ pub struct Configuration {
     pub learners_next: BTreeSet<NodeId>,
     /// The voters without data.
     pub witnesses: BTreeSet<NodeId>,
-    /// See [`Joint::auto_leave`].
+    /// See [`Joint::auto_leave`](super::Joint::auto_leave).
     pub auto_leave: bool,
 }
 
@@ -29,6 +30,12 @@ impl Configuration {
     /// Returns the incoming and the outgoing voters, as [`quorum`](crate::raft::quorum) takes them.
     pub fn halves(&self) -> [&BTreeSet<NodeId>; 2] {
         [&self.voters, &self.outgoing]
+    }
+
+    /// Whether the voters that satisfy `is_included` form a quorum. A joint configuration needs a majority in both of its `halves`,
+    /// the new voters and the old ones.
+    pub(crate) fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
+        joint_vote(self.halves(), |id| Some(is_included(id))) == VoteResult::Won
     }
 
     /// Whether `id` has a vote in either half.

@@ -25,7 +25,7 @@ impl Progress {
     }
 
     /// Whether the window is full.
-    fn is_full(&self, window: Window) -> bool {
+    pub(super) fn is_full(&self, window: Window) -> bool {
         self.state == ProgressState::Replicate
             && (self.inflight.len() >= window.messages || self.inflight_bytes >= window.bytes)
     }

@@ -60,8 +60,8 @@ impl Progress {
 
     /// Whether the peer is receiving a snapshot, has requested one, or would need one if the log were compacted up to `floor`.
     pub(crate) fn awaits_snapshot(&self, floor: Index) -> bool {
-        // `needed` returns `None` for a peer that has requested a snapshot, and `None` is less than any `Some`.
-        matches!(self.state, ProgressState::Snapshot(_)) || self.needed() < Some(floor)
+        matches!(self.state, ProgressState::Snapshot(_))
+            || self.needed().is_none_or(|needed| needed < floor)
     }
 
     /// Handles the peer's request for a snapshot that covers index `from`. The request is ignored during a transfer, and the peer

@@ -33,7 +33,8 @@ impl Group {
             if id == node {
                 durable
             } else {
-                leader.peers.get(&id).map_or(Index::ZERO, |p| p.matched)
+                let peer = leader.peers.get(&id);
+                peer.map_or(Index::ZERO, |peer| peer.matched)
             }
         };
         // `recovery_limit` is `None` except in a quorum recovery. It is the last index that the survivors may commit without a quorum.

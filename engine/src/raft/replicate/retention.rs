@@ -5,7 +5,8 @@ use crate::raft::{Group, Role};
 use crate::types::Index;
 
 impl Group {
-    /// Drops the cached entries that no peer is known to need ([`release`](crate::raft::log::RaftLog::release)). Returns the bytes still cached.
+    /// Drops the cached entries that no peer is known to need ([`release`](crate::raft::log::RaftLog::release)). Returns the bytes
+    /// still cached.
     pub fn release_entries(&mut self) -> usize {
         let matched = self.progress().map(|(_, peer)| peer.matched);
         let acknowledged = matched.min().unwrap_or(self.log.last());

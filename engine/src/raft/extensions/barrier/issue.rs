@@ -10,7 +10,7 @@
 //! leads. The barrier's index is that of A's last applied configuration change. The barrier's term is that of A's last committed entry.
 
 use crate::raft::membership::Configuration;
-use crate::raft::quorum::{VoteResult, joint_vote, majority_vote};
+use crate::raft::quorum::{VoteResult, majority_vote};
 use crate::raft::read_index::Reader;
 use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
@@ -55,10 +55,9 @@ impl Group {
             && self.configuration.is_in_every_quorum(self.node)
             // After a restart, the unapplied changes are unknown until the log has been scanned.
             && !self.log.has_unscanned_entries()
-            // Each item is the index of an unapplied change, and the configuration after it.
             && self
                 .logged_configurations()
-                .all(|it| it.1.is_in_every_quorum(self.node));
+                .all(|(_, next)| next.is_in_every_quorum(self.node));
         let commit_term = self.log.term(self.log.commit());
         let Some(term) = commit_term.filter(|_| may_issue) else {
             return false;
@@ -71,12 +70,6 @@ impl Group {
 }
 
 impl Configuration {
-    /// Whether the voters that satisfy `is_included` form a quorum. A joint configuration needs a majority in both of its `halves`,
-    /// the new voters and the old ones.
-    pub(crate) fn has_quorum_of(&self, is_included: impl Fn(NodeId) -> bool) -> bool {
-        joint_vote(self.halves(), |id| Some(is_included(id))) == VoteResult::Won
-    }
-
     /// Whether every quorum includes `node`, which means that the other voters are no majority. In a joint configuration, only the
     /// old voters are considered, because a candidate may still use the previous configuration.
     pub(in crate::raft) fn is_in_every_quorum(&self, node: NodeId) -> bool {

@@ -5,7 +5,6 @@
 use super::Conflict;
 use crate::raft::Group;
 use crate::raft::membership::Membership;
-use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::types::{Index, NodeId};
 
 /// Election timeouts without a leader after which a replica with rivals stops serving.
@@ -16,15 +15,14 @@ impl Conflict {
     ///
     /// A membership's `index` is the log index of its last change. A membership at index zero does not count: it is either empty,
     /// because the rival has reported none, or an initial membership that no committed change has confirmed.
-    ///
-    /// The quorum is tested as an election in which a rival votes yes if it has reported the same membership. `halves` returns the
-    /// voters as two sets, because a joint configuration needs a majority of each.
     pub(super) fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
-            let reports_same = |id| Some(self.rivals.get(&id)?.membership == **reported);
-            reported.index > Index::ZERO
-                && joint_vote(reported.configuration().halves(), reports_same) == VoteResult::Won
+            let reports_same = |id| {
+                let rival = self.rivals.get(&id);
+                rival.is_some_and(|rival| rival.membership == **reported)
+            };
+            reported.index > Index::ZERO && reported.configuration().has_quorum_of(reports_same)
         })
     }
 }
@@ -39,10 +37,8 @@ impl Group {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
-        // The result of an election in which all voters except the rivals grant their votes.
-        let votes_unless_rival = |id| Some(!conflict.rivals.contains_key(&id));
-        let lacks_quorum_without_rivals =
-            joint_vote(self.configuration.halves(), votes_unless_rival) != VoteResult::Won;
+        let shares_history = |id| !conflict.rivals.contains_key(&id);
+        let lacks_quorum_without_rivals = !self.configuration.has_quorum_of(shares_history);
         let is_leaderless_too_long =
             self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks;
         self.leader.is_none()

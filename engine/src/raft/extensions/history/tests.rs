@@ -3,12 +3,13 @@ use bytes::Bytes;
 
 use super::*;
 use crate::description::Description;
+use crate::raft::Limits;
 use crate::raft::effects::Input;
+use crate::raft::extensions::incarnation::Identity;
 use crate::raft::extensions::lineage::{HistorySummary, Mark};
 use crate::raft::extensions::test_cluster::{Cluster, Disk};
 use crate::raft::membership::Member;
 use crate::raft::membership::MemberRole;
-use crate::raft::{Identity, Limits};
 use crate::traits::{PeerAddress, StoredGroup};
 use crate::types::Index;
 use crate::types::{GroupId, HardState};

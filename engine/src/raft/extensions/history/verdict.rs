@@ -13,7 +13,7 @@ use crate::raft::extensions::recovery::recovery_count;
 use crate::raft::extensions::removal::PeerLog;
 use crate::raft::membership::Membership;
 use crate::raft::rpc::{Incoming, Report, Rpc, Sender};
-use crate::types::Term;
+use crate::types::{Index, Term};
 
 impl Group {
     /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer. `summary` is the replica's own.
@@ -59,6 +59,25 @@ impl Group {
         })
     }
 
+    /// Like [`Self::relation`], but keeps up a conflict between two rivals without a leader.
+    ///
+    /// A conflict may show only in a leader's uncommitted entries, and must not be forgotten when that leader steps down. Between
+    /// two rivals without a leader, the log that would win an election (the one with the later last term) therefore gets `leads`.
+    fn compare_summaries(
+        &self,
+        own: &HistorySummary,
+        peer: Sender,
+        reported: &Membership,
+        theirs: &HistorySummary,
+    ) -> Relation {
+        if !self.is_leaderless_conflict(peer, theirs) {
+            return self.relation(own, peer, reported, theirs);
+        }
+        let own_if_elected = own.as_leader_if_electable_by(theirs);
+        let theirs_if_elected = theirs.as_leader_if_electable_by(own);
+        self.relation(&own_if_elected, peer, reported, &theirs_if_elected)
+    }
+
     /// Compares a peer's summary with this replica's, and then handles or drops the messages that have waited for it.
     pub(super) fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
@@ -68,17 +87,7 @@ impl Group {
         // than the other side has been deposed, and loses the flag.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
-        // A conflict may show only in a leader's uncommitted entries, and must not be forgotten when that leader steps down. Between
-        // two rivals without a leader, the log that would win an election (the one with the later last term) therefore gets `leads`.
-        let relation = if self.is_leaderless_conflict(sender, &theirs) {
-            let (own, theirs) = (
-                own.as_leader_if_electable_by(&theirs),
-                theirs.as_leader_if_electable_by(&own),
-            );
-            self.relation(&own, sender, &reported, &theirs)
-        } else {
-            self.relation(&own, sender, &reported, &theirs)
-        };
+        let relation = self.compare_summaries(&own, sender, &reported, &theirs);
         let deferred = self.take_deferred(sender);
         // In a *quorum recovery*, an operator makes a group continue without its lost members. The group keeps those members listed
         // for a while, but sends them nothing. This replica therefore counts as an *active member* only if both of these hold:
@@ -94,29 +103,7 @@ impl Group {
                 self.on_rival(sender, reported);
             }
             Relation::Same => {
-                self.remove_rival(sender.node);
-                // A replica whose disk was rolled back is quarantined (`on_rollback`). It must leave the group and join again.
-                if self.lacks_acknowledged_entry(sender.term, &theirs) {
-                    self.history.needs_write = true; // The quarantine is stored with the membership.
-                    return self.on_rollback(&reported);
-                }
-                // `Same` is unproven if the peer has dropped marks that the check needs. The peer is then ignored until an export is
-                // written. A joining replica has no state to export.
-                let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
-                if lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(&own) {
-                    self.history.export = Export::Needed;
-                    return;
-                }
-                // The peer's membership may show that this replica was removed. The handling of that depends on whether the peer
-                // provably has all of this replica's committed entries.
-                let peer_log = if theirs.covers(&own) {
-                    PeerLog::HasCommittedEntries
-                } else {
-                    PeerLog::MayLackCommittedEntries
-                };
-                self.adopt_peer_commit(sender.node, &theirs);
-                self.on_membership_report(sender.node, sender.term, &reported, applied, peer_log);
-                self.accept_peer(sender, &own, theirs, deferred);
+                self.on_same_history(sender, &reported, applied, &own, theirs, deferred);
             }
             Relation::UncommittedFounding => self.on_uncommitted_founding(sender, deferred),
             // A quorum recovery explains the difference, so the peer is no rival. Its deferred messages are dropped, but its membership
@@ -133,6 +120,45 @@ impl Group {
             }
             Relation::Diverged | Relation::FoundedTwice => self.on_rival(sender, reported),
         }
+    }
+
+    /// Handles a peer whose summary shows no other history. `reported` is the peer's membership, and `applied` its applied index.
+    fn on_same_history(
+        &mut self,
+        sender: Sender,
+        reported: &Membership,
+        applied: Index,
+        own: &HistorySummary,
+        theirs: HistorySummary,
+        deferred: Vec<Incoming>,
+    ) {
+        self.remove_rival(sender.node);
+        // A replica whose disk was rolled back is quarantined (`on_rollback`). It must leave the group and join again.
+        if self.lacks_acknowledged_entry(sender.term, &theirs) {
+            self.history.needs_write = true; // The quarantine is stored with the membership.
+            return self.on_rollback(reported);
+        }
+        if self.must_export_before_accepting(own, &theirs) {
+            self.history.export = Export::Needed;
+            return;
+        }
+        // The peer's membership may show that this replica was removed. The handling of that depends on whether the peer
+        // provably has all of this replica's committed entries.
+        let peer_log = if theirs.covers(own) {
+            PeerLog::HasCommittedEntries
+        } else {
+            PeerLog::MayLackCommittedEntries
+        };
+        self.adopt_peer_commit(sender.node, &theirs);
+        self.on_membership_report(sender.node, sender.term, reported, applied, peer_log);
+        self.accept_peer(sender, own, theirs, deferred);
+    }
+
+    /// Whether the peer is ignored until an export is written. A common history is unproven if the peer has dropped marks that the
+    /// check needs. A joining replica has no state to export.
+    fn must_export_before_accepting(&self, own: &HistorySummary, theirs: &HistorySummary) -> bool {
+        let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
+        lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(own)
     }
 
     /// Handles the deferred messages of a peer that has passed its check. If the peer leads, the replica may follow it from now on.

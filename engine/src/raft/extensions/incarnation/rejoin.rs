@@ -8,11 +8,13 @@
 //! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
 //! 2. The member responds with a `RemovalNotice`, which *reports* the group's membership as that member has applied it. The reported
 //!    membership lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
-//! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not diverged. It then stops
-//!    voting and campaigning. A replica of an earlier release ignores the notice, because its node id is still listed there.
+//! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not
+//!    diverged. It then stops voting and campaigning. A replica of an earlier release ignores the notice, because its node id is still
+//!    listed there.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
 //! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
-//!    first waits for two things: an election timeout without a message from it, and a repeated join request ([`joining`](crate::raft::extensions::joining)).
+//!    first waits for two things: an election timeout without a message from it, and a repeated join request
+//!    ([`joining`](crate::raft::extensions::joining)).
 
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::{Group, Joins, Role};

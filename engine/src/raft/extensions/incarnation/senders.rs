@@ -18,6 +18,7 @@
 
 use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Role};
+use crate::types::Term;
 
 impl Group {
     /// Returns whether this message is accepted from the sender's incarnation. The function has two side effects:
@@ -54,13 +55,13 @@ impl Group {
             // A leader's messages are exempt in two cases:
             // - The leader is not uncounted.
             // - This replica's record may be outdated, because the leader's term is later than the term of the last applied configuration
-            //   change (at `membership.index`). If the log no longer has that entry, its term is `None`, and any term counts as later.
+            //   change.
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }
             | Rpc::InstallSnapshot { .. }
             | Rpc::TimeoutNow => {
-                !is_sender_uncounted || Some(sender.term) > self.log.term(self.membership.index)
+                !is_sender_uncounted || self.is_later_than_last_change(sender.term)
             }
             // These messages count towards no quorum, so any incarnation may send them. `Join` here is a forwarded request.
             Rpc::MembershipRequest
@@ -116,5 +117,12 @@ impl Group {
             leader.unrecorded_incarnations.insert(from, incarnation);
         }
         known.is_none_or(|known| known == incarnation)
+    }
+
+    /// Whether `term` is later than the term of the last applied configuration change. If the log no longer has that entry, any term
+    /// counts as later.
+    fn is_later_than_last_change(&self, term: Term) -> bool {
+        let change_term = self.log.term(self.membership.index);
+        change_term.is_none_or(|change_term| term > change_term)
     }
 }

@@ -30,8 +30,9 @@ pub(in crate::raft) enum Relation {
 /// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The whole stored lineage, if the replica is *quarantined*: it may have lost its log ([`quarantine`](crate::raft::extensions::quarantine)). `summary` omits the
-    /// marks of lost entries, but those marks still show which founding the replica stems from.
+    /// The whole stored lineage, if the replica is *quarantined*: it may have lost its log
+    /// ([`quarantine`](crate::raft::extensions::quarantine)). `summary` omits the marks of lost entries, but those marks still show
+    /// which founding the replica stems from.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,

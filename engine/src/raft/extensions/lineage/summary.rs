@@ -87,7 +87,11 @@ impl HistorySummary {
         let mut committed = first_entries
             .filter(|(index, _)| *index <= commit_index)
             .chain([other.commit]);
-        committed.any(|(index, term)| self.conclusive_marks().any(|it| it.rules_out(index, term)))
+        let is_ruled_out = |(index, term)| {
+            self.conclusive_marks()
+                .any(|mark| mark.rules_out(index, term))
+        };
+        committed.any(is_ruled_out)
     }
 
     /// Returns the marks that can prove a conflict: those of committed entries, or all marks if the replica leads.

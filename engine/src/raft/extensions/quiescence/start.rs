@@ -3,7 +3,6 @@
 //! The leader decides when its heartbeats are due, and sends `Quiesce`. A follower quiesces too, or responds and so wakes the leader.
 
 use crate::raft::progress::{Progress, ProgressState};
-use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::read_index::ReadMode;
 use crate::raft::rpc::Rpc;
 use crate::raft::{Group, Role};
@@ -55,18 +54,11 @@ impl Group {
         let last = self.log.last();
         // `ReadMode::Index` means that reads use ReadIndex, and no leases.
         let is_enabled = self.limits.rest_ticks > 0 && self.limits.reads == ReadMode::Index;
-        let is_enabled_and_idle = is_enabled
-            && self.log.applied() == last
-            && !self.needs_ticks()
-            && !self.configuration.is_joint()
-            && self.configuration.votes(self.node)
-            && self.has_all_incarnations() // the id of each member's data directory is recorded
-            && !self.cannot_apply();
         // `survivors` is set during a forced recovery from the loss of a quorum. `is_leaving` is set while a pending change takes this
         // leader's vote away.
         let keeps_leadership =
             leader.transferee.is_none() && leader.survivors.is_none() && !leader.is_leaving;
-        if !is_enabled_and_idle || !keeps_leadership {
+        if !(is_enabled && self.has_no_pending_work() && keeps_leadership) {
             return false;
         }
         let is_up_to_date = |id: NodeId, peer: &Progress| {
@@ -84,16 +76,21 @@ impl Group {
         };
         let allows_quiescence = |(&id, peer)| is_up_to_date(id, peer) || may_stay_absent(id, peer);
         let counts_for_quorum = |id| {
-            Some(
-                id == self.node
-                    || leader
-                        .peers
-                        .get(&id)
-                        .is_some_and(|peer| is_up_to_date(id, peer)),
-            )
+            let peer = leader.peers.get(&id);
+            id == self.node || peer.is_some_and(|peer| is_up_to_date(id, peer))
         };
         leader.peers.iter().all(allows_quiescence)
-            && joint_vote(self.configuration.halves(), counts_for_quorum) == VoteResult::Won
+            && self.configuration.has_quorum_of(counts_for_quorum)
+    }
+
+    /// Whether this leader has applied its whole log, and neither its membership nor its own state calls for further work.
+    fn has_no_pending_work(&self) -> bool {
+        self.log.applied() == self.log.last()
+            && !self.needs_ticks()
+            && !self.configuration.is_joint()
+            && self.configuration.votes(self.node)
+            && self.has_all_incarnations() // the id of each member's data directory is recorded
+            && !self.cannot_apply()
     }
 
     /// Handles the leader's `Quiesce`. `commit` is the leader's commit index, and `ticks` is the length of the quiescence.

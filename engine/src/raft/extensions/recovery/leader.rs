@@ -7,7 +7,6 @@ use super::SURVIVOR_TIMEOUTS;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::membership::Configuration;
 use crate::raft::progress::{Progress, Wanted};
-use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::read_index::ReadMode;
 use crate::raft::{Group, Role};
 use crate::types::{Index, NodeId};
@@ -63,8 +62,7 @@ impl Group {
         survivors: &BTreeSet<NodeId>,
     ) -> Option<Index> {
         let are_quorum = |configuration: &Configuration| {
-            let votes = |id| Some(survivors.contains(&id));
-            joint_vote(configuration.halves(), votes) == VoteResult::Won
+            configuration.has_quorum_of(|id| survivors.contains(&id))
         };
         if are_quorum(&self.configuration) {
             return None;

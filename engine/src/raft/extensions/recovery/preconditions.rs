@@ -10,7 +10,6 @@ use std::collections::BTreeSet;
 
 use crate::raft::Group;
 use crate::raft::membership::MemberRole;
-use crate::raft::quorum::{VoteResult, joint_vote};
 use crate::raft::terms::MAX_TERM;
 use crate::types::{Index, NodeId, Term};
 
@@ -83,20 +82,7 @@ impl Group {
         if !survivors.contains(&self.node) {
             return Err(RecoveryRefusal::NotASurvivor);
         }
-        // A recovery is refused as unnecessary in two cases:
-        // - The other survivors can elect a leader without this node, for example after a crash near the end of an earlier recovery.
-        //   That election may already be running, and its winner could overwrite the entries that this recovery commits.
-        // - All voters are survivors.
-        //
-        // `halves` are the new and the old voters of a joint configuration. The old half is empty in a simple configuration.
-        // `joint_vote` counts an imagined election, in which exactly the other survivors vote yes.
-        let halves = self.configuration.halves();
-        let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
-        let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
-        let others_can_elect = joint_vote(halves, |id| Some(is_other_survivor(id)))
-            == VoteResult::Won
-            && survivors.iter().any(may_lead);
-        if others_can_elect || halves.into_iter().all(|half| half.is_subset(survivors)) {
+        if self.is_recovery_unnecessary(survivors) {
             return Err(RecoveryRefusal::HasQuorum);
         }
         let role = members.get(&self.node).map(|member| member.role);
@@ -124,5 +110,19 @@ impl Group {
             return Err(RecoveryRefusal::LastTerm);
         }
         Ok(())
+    }
+
+    /// Whether the group can continue without a recovery. That holds in two cases:
+    ///
+    /// - The other survivors can elect a leader without this node, for example after a crash near the end of an earlier recovery.
+    ///   That election may already be running, and its winner could overwrite the entries that this recovery commits.
+    /// - All voters are survivors, including the old voters of a joint configuration.
+    fn is_recovery_unnecessary(&self, survivors: &BTreeSet<NodeId>) -> bool {
+        let is_other_survivor = |id: NodeId| id != self.node && survivors.contains(&id);
+        let may_lead = |&id: &NodeId| is_other_survivor(id) && self.configuration.may_lead(id);
+        let others_can_elect =
+            self.configuration.has_quorum_of(is_other_survivor) && survivors.iter().any(may_lead);
+        let halves = self.configuration.halves();
+        others_can_elect || halves.into_iter().all(|half| half.is_subset(survivors))
     }
 }

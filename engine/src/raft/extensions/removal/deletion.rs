@@ -16,7 +16,8 @@ use crate::raft::{Group, Role};
 use crate::types::{Index, Term};
 
 impl Group {
-    /// Whether a [quorum recovery](crate::raft::extensions::recovery) lies between this replica's last entry and the term of the removal notices.
+    /// Whether a [quorum recovery](crate::raft::extensions::recovery) lies between this replica's last entry and the term of the
+    /// removal notices.
     ///
     /// The senders of the notices may then lack some of its entries. The result is always false for a joining or quarantined replica.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {

@@ -61,19 +61,8 @@ impl Group {
             return; // The replica repeats its request later.
         }
         self.learn_addresses(membership);
-        let removal_notices = self.lifecycle.removal_notices_mut();
-        // Only notices with the same, newest membership count together. A newer one restarts the count, and an older one is ignored.
-        if removal_notices.senders.is_empty() || membership.index > removal_notices.newest.index {
-            *removal_notices = RemovalNotices {
-                newest: membership.clone(),
-                senders: BTreeMap::from([(from, peer_log)]),
-                term,
-                ..RemovalNotices::default()
-            };
-        } else if membership.index == removal_notices.newest.index {
-            removal_notices.senders.insert(from, peer_log);
-            removal_notices.term = removal_notices.term.max(term);
-        }
+        let notices = self.lifecycle.removal_notices_mut();
+        notices.record(from, term, membership, peer_log);
         self.maybe_finish_removal();
     }
 
@@ -103,10 +92,10 @@ impl Group {
         let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
         // Reason 2: The sender has applied less than a leader has reported to this replica, so it may not know of the addition yet.
-        // `leader_reported_index` is `None` until a leader has sent a message, and the comparison is then false.
+        let leader_index = self.lifecycle.leader_reported_index();
         let sender_is_behind = self.is_joining()
             && !reveals_old_incarnation
-            && Some(applied) < self.lifecycle.leader_reported_index();
+            && leader_index.is_some_and(|index| applied < index);
         // A quarantined replica may have forgotten that it was removed and added again. `notice_may_predate_rejoin` keeps it from
         // accepting a notice of that old removal.
         if is_outdated
@@ -117,5 +106,24 @@ impl Group {
             return false;
         }
         lacks_this_replica
+    }
+}
+
+impl RemovalNotices {
+    /// Adds an accepted notice.
+    ///
+    /// Only notices with the same, newest membership count together. A newer one restarts the count, and an older one is ignored.
+    fn record(&mut self, from: NodeId, term: Term, membership: &Membership, peer_log: PeerLog) {
+        if self.senders.is_empty() || membership.index > self.newest.index {
+            *self = Self {
+                newest: membership.clone(),
+                senders: BTreeMap::from([(from, peer_log)]),
+                term,
+                ..Self::default()
+            };
+        } else if membership.index == self.newest.index {
+            self.senders.insert(from, peer_log);
+            self.term = self.term.max(term);
+        }
     }
 }
