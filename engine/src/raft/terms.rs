@@ -114,6 +114,9 @@ impl Group {
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
+        if self.is_doubtful_recovery(sender, &rpc) {
+            return self.refuse_recovery(sender, &rpc);
+        }
         if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
             self.dispatch(from, term, rpc);
         }

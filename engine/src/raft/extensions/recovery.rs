@@ -14,18 +14,19 @@
 //! 4. The normal rules apply again as soon as the survivors are a quorum of the shrinking membership. That quorum commits the
 //!    remaining removals. For example, two survivors of five voters are a quorum after two removals, and the third is a normal one.
 //!
-//! The recovery keeps every entry that a survivor knows to be committed. The leader's log is at least as up to date as each
-//! survivor's log, so it has those entries by Raft's usual argument (Raft §5.4.1, §5.4.3).
+//! The recovery keeps every entry that a survivor knows to be committed, because a survivor refuses a candidate that lacks one.
 //!
 //! | Part | Subject |
 //! |---|---|
 //! | `recovery/preconditions.rs` | The reasons to refuse a recovery |
 //! | `recovery/election.rs` | The campaign among the survivors (step 1) |
+//! | `recovery/survivor.rs` | A survivor's refusal of a candidate that lacks committed entries |
 //! | `recovery/leader.rs` | The commits and the removals (steps 2 to 4) |
 
 mod election;
 mod leader;
 mod preconditions;
+mod survivor;
 
 use std::collections::BTreeSet;
 

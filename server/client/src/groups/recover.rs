@@ -107,6 +107,21 @@ fn last_entry(replica: &GroupStatus) -> (u64, u64) {
     (replica.last_term, replica.last_index)
 }
 
+/// Whether the replica's log looks more up to date than that of `other`, although it ends before the commit index of `other`.
+fn is_stale_beside(replica: &GroupStatus, other: &GroupStatus) -> bool {
+    last_entry(replica) > last_entry(other) && replica.last_index < other.commit_index
+}
+
+/// Returns a survivor that is [stale](is_stale_beside) beside a survivor with data, and that other survivor. Each of the two would
+/// refuse the other its vote.
+fn stale_survivor(survivors: &[(u32, &GroupStatus)]) -> Option<(u32, u32)> {
+    survivors.iter().find_map(|&(node, replica)| {
+        let mut with_data = survivors.iter().filter(|(_, other)| has_data(other));
+        let (other, _) = with_data.find(|(_, other)| is_stale_beside(replica, other))?;
+        Some((node, *other))
+    })
+}
+
 /// Whether the replica stores the group's data. A witness never does, and a replica that is still joining does not yet.
 fn has_data(replica: &GroupStatus) -> bool {
     !matches!(
@@ -170,6 +185,13 @@ impl Plan {
                 replica.leader_id
             ));
         }
+        // A log that ends with a deposed leader's entries can have the later last term, and still lack committed entries.
+        if let Some((stale, other)) = stale_survivor(&survivor_replicas) {
+            return Err(format!(
+                "node {stale} has a later term in its log than node {other}, but lacks entries that node {other} has committed: \
+                 leave node {stale} out of --survivors, and add it again when the group has a leader"
+            ));
+        }
         let survivors_with_data = survivor_replicas
             .iter()
             .enumerate()
@@ -183,7 +205,8 @@ impl Plan {
         // A node that responds, but is not listed as a survivor, may have entries that the recovery would lose.
         if let Some((node, longer)) = replicas
             .iter()
-            .find(|(_, replica)| has_data(replica) && last_entry(replica) > last_entry(chosen))
+            .filter(|(_, replica)| has_data(replica) && !is_stale_beside(replica, chosen))
+            .find(|(_, replica)| last_entry(replica) > last_entry(chosen))
         {
             return Err(format!(
                 "node {node} answers and has a more complete log (entry {} of term {}) than all survivors: \
@@ -320,6 +343,19 @@ mod tests {
         let witness = [status(1, Role::Witness, (3, 9), 0)];
         let text = refusal(&survivors(&[1]), &witness);
         assert!(text.contains("backup"), "{text}");
+    }
+
+    #[test]
+    fn a_later_term_does_not_outweigh_committed_entries() {
+        let mut two = [
+            status(1, Role::Follower, (1, 5), 0),
+            status(2, Role::Follower, (2, 2), 0),
+        ];
+        two[0].groups[0].commit_index = 3;
+        let text = refusal(&survivors(&[1, 2]), &two);
+        assert!(text.contains("leave node 2 out of --survivors"), "{text}");
+        let plan = Plan::new(7, &survivors(&[1]), &two).unwrap();
+        assert_eq!(plan.lost, [2, 3, 4, 5]);
     }
 
     /// Plans a recovery in which survivor 3 has the most complete log, and survivors 1 and 2 still have a former membership.

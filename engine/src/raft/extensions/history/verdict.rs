@@ -172,7 +172,11 @@ impl Group {
         // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of this
         // replica. Within one history, such a candidate could not win (Raft §5.4.1).
         let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
-        deferred.retain(|message| !(is_from_candidate(&message.rpc) && would_contradict()));
+        let is_dropped =
+            |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
+        for dropped in deferred.extract_if(.., is_dropped) {
+            self.refuse_recovery(dropped.sender, &dropped.rpc);
+        }
         if theirs.leads {
             self.history.touch_pending().verified_leader = Some(VerifiedLeader {
                 sender,
