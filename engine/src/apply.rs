@@ -7,12 +7,15 @@
 //! - `Applier::try_run` runs a short round inside that loop. It leaves the entries that would block to the next round.
 //!
 //! For each group, the applier keeps an `ApplyState`: the index and term of the last applied entry, and the proposals that wait
-//! for their entries. A *waiter* is the value that identifies the client of such a proposal.
+//! for their entries. A *waiter* is the value that identifies the client of such a proposal. The module `state` decides the outcome
+//! of each proposal.
 //!
 //! The state machine may fail for a single group. That group is then *halted*: none of its entries is applied until its state has
 //! been replaced.
 
 mod state;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,10 +31,9 @@ use crate::mailbox::IDLE_ITEMS;
 use crate::prefetch;
 use crate::raft::effects::Snapshot;
 use crate::shard::ApplyTask;
-use crate::small_queue::SmallQueue;
 use crate::snapshot::SnapshotTask;
 use crate::state_machine::{GroupError, Outputs, StateError, StateMachine};
-use crate::types::{GroupId, Index, Term};
+use crate::types::{GroupId, Index};
 
 /// A proposal's waiter, and the proposal's result.
 pub type Completion<P, O> = (P, Result<O, ProposeError>);
@@ -347,260 +349,5 @@ impl<M: StateMachine, P> Applier<M, P> {
     fn is_applied_index(&self, group: GroupId, index: Index) -> bool {
         let applied = self.machine.applied(group);
         applied.is_ok_and(|applied| applied == index)
-    }
-}
-
-impl<P> ApplyState<P> {
-    /// Returns the waiting proposals.
-    pub(crate) fn into_waiters(self) -> impl Iterator<Item = P> {
-        self.waiting.into_iter().map(|(_, _, waiter)| waiter)
-    }
-
-    /// Fails all waiting proposals with an unknown outcome, because this replica will not apply their entries.
-    fn abandon<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
-        let waiting = std::mem::take(&mut self.waiting).into_iter();
-        completions.extend(waiting.map(|(_, _, waiter)| (waiter, Err(ProposeError::Unknown))));
-    }
-
-    /// Advances to the last entry of an installed snapshot. The proposals that the snapshot covers fail with an unknown
-    /// outcome, because their entries are never applied here.
-    fn skip_to<O>(&mut self, end: (Index, Term), completions: &mut Vec<Completion<P, O>>) {
-        self.applied = end;
-        let (snapshot_index, _) = end;
-        while self
-            .waiting
-            .front()
-            .is_some_and(|(index, ..)| *index <= snapshot_index)
-        {
-            // `w` is the proposal's index, term and waiter.
-            let covered = self.waiting.pop_front().into_iter();
-            completions.extend(covered.map(|w| (w.2, Err(ProposeError::Unknown))));
-        }
-        self.fail_older_terms(completions);
-    }
-
-    /// Registers a proposal that waits for the entry with this index and term.
-    ///
-    /// A proposal that can never get its output must fail now, because in an idle group it would wait forever. There are two cases:
-    ///
-    /// - Its index is already applied, so the outcome is unknown. This happens when a follower forwards a proposal, and applies the
-    ///   entry before the leader's response tells it the index.
-    /// - Its term is older than that of the last applied entry. It can never commit, and fails as `Replaced`.
-    ///
-    /// Otherwise the proposal waits. Any proposals that already wait at or above its index fail, because a new leader has overwritten
-    /// their entries. Their outcome is `Unknown`, not `Replaced`: a later leader could still commit those entries from another replica.
-    fn add_waiter<O>(
-        &mut self,
-        (index, term, waiter): (Index, Term, P),
-        completions: &mut Vec<Completion<P, O>>,
-    ) {
-        let (last, last_term) = self.applied;
-        if index <= last {
-            completions.push((waiter, Err(ProposeError::Unknown)));
-        } else if term < last_term {
-            completions.push((waiter, Err(ProposeError::Replaced)));
-        } else {
-            while self
-                .waiting
-                .back()
-                .is_some_and(|(waiting_index, ..)| *waiting_index >= index)
-            {
-                completions.extend(
-                    self.waiting
-                        .pop_back()
-                        .map(|(_, _, displaced)| (displaced, Err(ProposeError::Unknown))),
-                );
-            }
-            self.waiting.push_back((index, term, waiter));
-        }
-    }
-
-    /// Records an applied entry, and completes the proposals up to its index. The proposal with the entry's index and term gets
-    /// `output`, and the others fail.
-    fn complete<O>(&mut self, entry: &Entry, output: O, completions: &mut Vec<Completion<P, O>>) {
-        let (_, previous_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
-        // At most one proposal waits at each index, so the output is taken at most once.
-        let mut output = Some(output);
-        while self
-            .waiting
-            .front()
-            .is_some_and(|(index, ..)| *index <= entry.index)
-        {
-            let Some((index, term, waiter)) = self.waiting.pop_front() else {
-                break;
-            };
-            let result = if index < entry.index {
-                Err(ProposeError::Unknown) // its entry was truncated, and the entry at its index was skipped
-            } else if term == entry.term {
-                output.take().ok_or(ProposeError::Unknown)
-            } else {
-                Err(ProposeError::Replaced)
-            };
-            completions.push((waiter, result));
-        }
-        if previous_term < entry.term {
-            // A scan is needed only when the applied term rises. From then on, `add_waiter` refuses proposals of older terms.
-            self.fail_older_terms(completions);
-        }
-    }
-
-    /// Fails the waiting proposals whose term is older than that of the last applied entry. They can never commit, because
-    /// the terms in a log never decrease (Raft §5.4.3). In an idle group, no later entry would resolve them.
-    fn fail_older_terms<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
-        let (_, last_term) = self.applied;
-        if self.waiting.iter().any(|(_, term, _)| *term < last_term) {
-            let (stale, current): (SmallQueue<_>, _) = std::mem::take(&mut self.waiting)
-                .into_iter()
-                .partition(|(_, term, _)| *term < last_term);
-            self.waiting = current;
-            let replaced = stale.into_iter();
-            completions
-                .extend(replaced.map(|(_, _, waiter)| (waiter, Err(ProposeError::Replaced))));
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::convert::Infallible;
-
-    use bytes::Bytes;
-
-    use super::*;
-    use crate::block::{Block, EntryKind};
-    use crate::raft::membership::Membership;
-    use crate::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
-    use crate::state_machine::RestoreError;
-
-    /// A state machine whose output is the index of each entry.
-    struct Indexes;
-
-    impl StateMachine for Indexes {
-        type Output = Index;
-        type Error = Infallible;
-
-        fn applied(&self, _: GroupId) -> Result<Index, StateError<Infallible>> {
-            Ok(Index::ZERO)
-        }
-
-        fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Index>, Infallible> {
-            Ok(entries.iter().map(|(_, entry)| Ok(entry.index)).collect())
-        }
-
-        fn flush(&self) -> Result<(), Infallible> {
-            Ok(())
-        }
-
-        fn snapshot(&self, _: GroupId) -> Result<Box<dyn SnapshotView>, StateError<Infallible>> {
-            Ok(Box::new(Nothing))
-        }
-
-        fn restore(
-            &self,
-            _: GroupId,
-            _: Index,
-            _: Term,
-            _: &mut dyn SnapshotIn,
-        ) -> Result<(), RestoreError<Infallible>> {
-            Ok(())
-        }
-
-        fn remove(&self, _: GroupId) -> Result<(), StateError<Infallible>> {
-            Ok(())
-        }
-    }
-
-    struct Nothing;
-
-    impl SnapshotView for Nothing {
-        fn write_to(&mut self, _: &mut dyn SnapshotOut) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-
-    const GROUP: GroupId = GroupId(1);
-
-    /// Registers the proposal `name`, which the leader has logged with this index and term.
-    fn wait(index: u64, term: u64, name: &'static str) -> ApplyTask<&'static str> {
-        ApplyTask::Await(GROUP, Index(index), Term(term), name)
-    }
-
-    fn apply(index: u64, term: u64) -> ApplyTask<&'static str> {
-        let entries = [(EntryKind::Normal, Bytes::from_static(b"x"))];
-        let block = Block::encode(Index(index), Term(term), &entries);
-        ApplyTask::Apply(GROUP, vec![block])
-    }
-
-    fn restore(index: u64, term: u64) -> ApplyTask<&'static str> {
-        let snapshot = Snapshot {
-            index: Index(index),
-            term: Term(term),
-            membership: Box::new(Membership::default()),
-        };
-        ApplyTask::Restore(GROUP, snapshot)
-    }
-
-    fn run(tasks: Vec<ApplyTask<&'static str>>) -> Vec<String> {
-        let mut applier = Applier::new(Arc::new(Indexes));
-        let mut outcomes = Vec::new();
-        for task in tasks {
-            let Ok(round) = applier.run(vec![task]);
-            let completions = round.completions.into_iter();
-            outcomes.extend(completions.map(|(name, result)| match result {
-                Ok(index) => format!("{name} done {index}"),
-                Err(ProposeError::Unknown) => format!("{name} unknown"),
-                Err(ProposeError::Replaced) => format!("{name} replaced"),
-                Err(other) => format!("{name} {other}"),
-            }));
-        }
-        outcomes
-    }
-
-    #[test]
-    fn each_waiting_proposal_gets_the_outcome_of_its_entry() {
-        for (case, tasks, outcomes) in [
-            (
-                "in order",
-                vec![wait(1, 1, "a"), apply(1, 1)],
-                vec!["a done 1"],
-            ),
-            (
-                "the word of the leader is slower than the entry",
-                vec![apply(1, 1), wait(1, 1, "a")],
-                vec!["a unknown"],
-            ),
-            (
-                "another leader's entry is there",
-                vec![wait(1, 1, "a"), apply(1, 2)],
-                vec!["a replaced"],
-            ),
-            (
-                "another leader's entry is before it, and nothing follows",
-                vec![wait(2, 1, "a"), apply(1, 2)],
-                vec!["a replaced"],
-            ),
-            (
-                "the leader's word comes when another leader's entry is applied before it",
-                vec![apply(1, 2), wait(2, 1, "a")],
-                vec!["a replaced"],
-            ),
-            (
-                "an index is used again: an older leader's entry may still come",
-                vec![wait(1, 1, "a"), wait(1, 2, "b"), apply(1, 2)],
-                vec!["a unknown", "b done 1"],
-            ),
-            (
-                "a snapshot covers the entry, but not the next one",
-                vec![wait(1, 1, "a"), wait(3, 1, "b"), restore(2, 1), apply(3, 1)],
-                vec!["a unknown", "b done 3"],
-            ),
-            (
-                "the leader's word comes after a snapshot that covers the entry",
-                vec![restore(2, 1), wait(1, 1, "a")],
-                vec!["a unknown"],
-            ),
-        ] {
-            assert_eq!(run(tasks), outcomes, "{case}");
-        }
     }
 }

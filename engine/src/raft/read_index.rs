@@ -33,7 +33,7 @@
 //! 3. The lease still appears valid, and the former leader serves a stale read.
 //!
 //! The Raft core only confirms an index. Its caller retries unanswered requests, and serves each read only from a state that has
-//! applied that index (`shard/requests.rs`).
+//! applied that index (`shard/requests/reads.rs`).
 //!
 //! [`Input::Time`]: super::effects::Input::Time
 

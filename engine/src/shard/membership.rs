@@ -16,40 +16,24 @@
 //!
 //! The field `Replica::transitions` holds the state of these steps. It is `None` until the method `transitions()` allocates it on demand.
 //!
-//! The caller of a change waits as a `ProposedChange` until the change has a log index, and then as an `AppendedChange`.
+//! The module `callers` tracks the callers that wait for a change, and `description` writes the description.
 
-use bytes::Bytes;
+mod callers;
+mod description;
 
+pub(super) use self::callers::{AppendedChange, ProposedChange};
 use super::replica::Replica;
 use super::transitions::Transitions;
 use super::turn::Turn;
-use super::{AdminResponse, ApplyTask, MembershipReply, Shard};
+use super::{ApplyTask, Shard};
 use crate::block::{Block, EntryKind};
-use crate::description::Description;
-use crate::error::ChangeMembershipError;
 use crate::events::GroupEvent;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Input;
 use crate::raft::membership::Membership;
-use crate::types::{GroupId, Index, NodeId, Term};
+use crate::types::{Index, NodeId};
 
 impl<P, R> Shard<P, R> {
-    /// Proposes a membership change for a caller on this node. The leader may refuse it.
-    pub(super) fn on_change_membership(
-        &mut self,
-        group: GroupId,
-        change: ConfChange,
-        reply: MembershipReply,
-    ) {
-        let turn = &mut self.turn;
-        let error = match (&turn.fatal_error, self.groups.get_mut(&group)) {
-            (Some(error), _) => ChangeMembershipError::Fenced(error.clone()),
-            (None, None) => ChangeMembershipError::UnknownGroup(group),
-            (None, Some(replica)) => return replica.on_change_membership(turn, change, reply),
-        };
-        turn.respond(AdminResponse::Membership(reply, Err(error)));
-    }
-
     /// Runs step 2 for all groups that reached a change in the previous turn.
     pub(super) fn reconfigure_groups(&mut self) {
         for group in std::mem::take(&mut self.turn.groups_to_reconfigure) {
@@ -58,61 +42,7 @@ impl<P, R> Shard<P, R> {
     }
 }
 
-/// A caller that waits for a change whose log index is not known yet.
-pub(super) struct ProposedChange {
-    /// The tick in which the request arrived.
-    pub requested_at: u64,
-    pub reply: MembershipReply,
-}
-
-/// A caller that waits for a change whose log index is known.
-pub(super) struct AppendedChange {
-    reply: MembershipReply,
-    /// The tick in which the request arrived.
-    pub(super) requested_at: u64,
-    /// The term of the change's entry. Another leader may have put a different entry at that index.
-    term: Term,
-    /// The resulting membership, or `None` while the change is not in effect. The response also waits until the entry is applied,
-    /// because the leader would refuse the caller's next change before that.
-    membership: Option<Membership>,
-}
-
-impl AppendedChange {
-    pub(super) fn new(reply: MembershipReply, requested_at: u64, term: Term) -> Self {
-        Self {
-            reply,
-            requested_at,
-            term,
-            membership: None,
-        }
-    }
-
-    /// Returns the response for the caller: the resulting membership, or an unknown outcome if the change is not in effect.
-    pub(super) fn into_response(self) -> AdminResponse {
-        let result = self.membership.ok_or(ChangeMembershipError::Unknown);
-        AdminResponse::Membership(self.reply, result)
-    }
-}
-
 impl<P, R> Replica<P, R> {
-    fn on_change_membership(
-        &mut self,
-        turn: &mut Turn<P, R>,
-        change: ConfChange,
-        reply: MembershipReply,
-    ) {
-        let request = turn.next_request_number();
-        self.transitions().proposed_changes.insert(
-            request,
-            ProposedChange {
-                requested_at: turn.ticks,
-                reply,
-            },
-        );
-        let change = Box::new(change);
-        self.step(turn, Input::ProposeConfChange { request, change });
-    }
-
     /// Submits committed blocks (runs of entries) to the apply stage, or holds them back if a change is pending (step 1).
     ///
     /// Only a witness is sent headers without payloads. A replica with data that gets such entries has therefore been made a witness,
@@ -224,57 +154,12 @@ impl<P, R> Replica<P, R> {
         self.fail_refused_changes(turn, submitted_index);
     }
 
-    /// Returns the replica's description as the log stores it. It also records two activities that a restart must resume: rejoining
-    /// the group after a loss of data, and exporting the replica's data to a file before its deletion.
-    pub(super) fn encoded_description(&self) -> Bytes {
-        let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
-        let awaits_export = self.raft.membership_after_export().is_some();
-        if awaits_export {
-            Description::with_export_note(&encoded)
-        } else {
-            encoded
-        }
-    }
-
-    /// Adds the replica's description to this turn's log writes.
-    pub(super) fn write_description(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().pending_description_writes += 1;
-        let description = self.encoded_description();
-        turn.descriptions.insert(self.group, description);
-    }
-
     /// Updates the transport's peer addresses, and the counts with which leaders are balanced across nodes, after a membership change.
     pub(super) fn on_membership_changed(&mut self, turn: &mut Turn<P, R>) {
         turn.memberships.share(&mut self.raft);
         self.update_leader_balance(turn);
         let peers = turn.peers_in(self.raft.membership());
         turn.out.peers.push((self.group, peers));
-    }
-
-    /// Fails the callers whose changes have an index up to `last_index`, but have not taken effect. Those changes never will.
-    fn fail_refused_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
-        let refused = self.take_changes(last_index, |appended| appended.membership.is_none());
-        let refused = refused.into_iter().map(|appended| {
-            AdminResponse::Membership(appended.reply, Err(ChangeMembershipError::Refused))
-        });
-        turn.out.answers.extend(refused);
-    }
-
-    /// Responds to the callers whose changes are in effect and applied.
-    pub(super) fn respond_to_changes(&mut self, turn: &mut Turn<P, R>, applied: Index) {
-        if self.transitions.is_none() {
-            return;
-        }
-        let is_in_effect = |appended: &AppendedChange| appended.membership.is_some();
-        let changes = self.take_changes(applied, is_in_effect);
-        let answers = changes.into_iter().map(AppendedChange::into_response);
-        turn.out.answers.extend(answers);
-    }
-
-    /// Handles the completion of a description write.
-    pub(super) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
-        self.transitions().pending_description_writes -= 1;
-        self.release_held_apply_tasks(turn);
     }
 
     /// Runs step 3, unless a change still waits for step 2, or a description write is not durable yet.
@@ -288,49 +173,6 @@ impl<P, R> Replica<P, R> {
             turn.out.apply.extend(held_apply_tasks);
             self.maybe_save(turn); // starts a snapshot or a flush, if one is due
         }
-    }
-
-    /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
-    ///
-    /// Returns a change whose caller must get its response at once, if there is one:
-    /// - Normally, `appended` starts to wait at `index`. The result is any earlier change that it displaces there.
-    /// - The leader's message with the index may arrive after the entry has reached step 1 or taken effect. The result is then `appended`.
-    pub(super) fn record_appended_change(
-        &mut self,
-        index: Index,
-        mut appended: AppendedChange,
-    ) -> Option<AppendedChange> {
-        if index > self.submitted_index.max(self.raft.membership().index) {
-            return self.transitions().appended_changes.insert(index, appended);
-        }
-        // The leader's message is late. The caller gets a success only if its own entry is applied, and has produced the current
-        // membership. Otherwise the outcome is unknown.
-        let membership = self.raft.membership();
-        let is_applied = index <= self.raft.log().applied();
-        let is_same_entry =
-            membership.index == index && self.raft.log().term(index) == Some(appended.term);
-        appended.membership = (is_applied && is_same_entry).then(|| membership.clone());
-        Some(appended)
-    }
-
-    /// Takes the waiting changes at indexes up to `last_index` that satisfy `predicate`.
-    pub(super) fn take_changes(
-        &mut self,
-        last_index: Index,
-        predicate: impl Fn(&AppendedChange) -> bool,
-    ) -> Vec<AppendedChange> {
-        let Some(transitions) = &mut self.transitions else {
-            return Vec::new();
-        };
-        let appended = transitions.appended_changes.range(..=last_index);
-        let indexes: Vec<Index> = appended
-            .filter(|(_, change)| predicate(change))
-            .map(|(&index, _)| index)
-            .collect();
-        let indexes = indexes.iter();
-        indexes
-            .filter_map(|index| transitions.appended_changes.remove(index))
-            .collect()
     }
 }
 

@@ -10,33 +10,31 @@
 //!
 //! A replica passes through **phases**, from joining to removal, which determine what it may do ([`crate::raft::lifecycle`]).
 //!
-//! A replica may have data that its group lacks, for example after an operator has continued the group without it. That data is
-//! **exported** (saved to a file) before it is deleted or overwritten.
+//! The module `core_effects` collects the effects, and `failure` fails the requests of a replica that stops.
+
+mod core_effects;
+mod failure;
 
 use super::cache_budget::CacheUsage;
 use super::durability::PolledWrite;
-use super::membership::AppendedChange;
 use super::moving::RecentLoad;
 use super::pacing::HeldProposals;
 use super::requests::{Proposal, ReadRequest, WaitingRead};
 use super::reservation::SnapshotReservation;
 use super::retention::Retention;
-use super::snapshots::{ReplicaSource, Snapshots};
+use super::snapshots::Snapshots;
 use super::ticks::TickState;
 use super::transitions::Transitions;
 use super::turn::Turn;
-use super::{AdminResponse, BatchInFlight, MergedWrites};
-use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::raft::Group;
-use crate::raft::effects::{Effects, Input, ReadOutcome, Snapshot};
+use crate::raft::effects::{Input, Snapshot};
 use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::lifecycle::Phase;
 use crate::raft::membership::DataMembers;
 use crate::raft::read_index::overlap::Overlap;
 use crate::small_queue::SmallQueue;
-use crate::traits::{GroupWrite, LogError};
-use crate::types::{GroupId, Index, Term};
+use crate::types::{GroupId, Index};
 
 /// One group on this node: its core, and the requests that wait for it. `P` and `R` are the handles of clients that wait for a
 /// proposal and for a read.
@@ -93,7 +91,7 @@ pub(super) struct Replica<P, R> {
 impl<P, R> Replica<P, R> {
     /// Creates the replica around its core. `newest` is the newest snapshot on the disk.
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // This lets the core ask for an export before a leader overwrites the replica's data (see `exports.rs`).
+        // This lets the core ask for an export, which saves the replica's data to a file, before a leader overwrites it (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -229,64 +227,6 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Takes the core's effects at the end of the turn, and distributes them:
-    /// - `writes` gets the log writes.
-    /// - `batch` gets the work that must wait until those writes are durable.
-    /// - `turn` gets all other effects.
-    pub(super) fn collect_effects(
-        &mut self,
-        turn: &mut Turn<P, R>,
-        batch: &mut BatchInFlight,
-        writes: &mut MergedWrites,
-    ) {
-        self.is_dirty = false;
-        self.pass_skipped_ticks(turn.ticks);
-        self.load.add(turn.ticks, 1);
-        self.release_held_proposals(turn);
-        self.start_reads(turn);
-        self.rejoin_if_rolled_back(turn); // acts only if the disk was replaced by an older copy
-        let mut effects = self.take_core_effects(turn);
-        #[cfg(feature = "scenarios")]
-        turn.observe(|observer| observer.on_effects(&self.raft, &effects));
-        // The description is the replica's metadata in the log, such as its membership. It is written only when it has changed.
-        let has_description_changed = self.raft.take_metadata_changed();
-        let meta = has_description_changed.then(|| self.encoded_description());
-        // The core numbers its writes, and is later told by that number that a write is durable.
-        if let Some((write_number, mut write)) = effects.write.take() {
-            write.meta = meta;
-            // `install` is a leader's snapshot that replaces the log.
-            if let Some(snapshot) = effects.install.take() {
-                self.on_install(turn, snapshot, batch, &mut write);
-            }
-            let has_entries = !write.blocks.is_empty();
-            self.track_write(write_number, has_entries, batch);
-            writes.merge(write);
-        } else if meta.is_some() {
-            writes.merge(GroupWrite {
-                meta,
-                ..GroupWrite::new(self.group)
-            });
-        }
-        batch.messages.append(&mut effects.send_when_durable);
-        self.dispatch_effects(turn, &mut effects);
-        // The buffers are reused for the next replica, so they must be empty.
-        assert!(
-            effects.is_empty(),
-            "the next replica gets none of these effects"
-        );
-        turn.spare_effects = Some(effects);
-        // A replica that cannot apply entries must still put committed configuration changes into effect.
-        self.reconfigure_without_state(turn);
-        // The state of finished transitions is freed, which keeps the replica small.
-        self.transitions
-            .take_if(|transitions| transitions.is_finished());
-        // A periodic sweep releases the entries, files and disk reservations that the replica no longer needs.
-        if self.needs_sweep(turn) {
-            turn.groups_to_sweep.insert(self.group);
-        }
-        self.update_tick_mode(turn); // an idle replica gets fewer ticks, or none
-    }
-
     /// Releases the replica's share of this shard's memory budgets.
     pub(super) fn release_budgets(&mut self, turn: &mut Turn<P, R>) {
         turn.cache_budget
@@ -295,145 +235,5 @@ impl<P, R> Replica<P, R> {
         let waits_for_budget = false; // the replica needs no more room in the apply stage
         (turn.apply_budget).update_usage(self.group, &mut self.applying_bytes, 0, waits_for_budget);
         turn.uncommitted_bytes -= std::mem::take(&mut self.uncommitted_bytes);
-    }
-
-    /// Fails all waiting proposals, reads and membership changes.
-    pub(super) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
-        self.held_proposals = None;
-        let latest_arrival_tick = u64::MAX; // selects all proposals
-        self.fail_proposals(turn, latest_arrival_tick);
-        let out = &mut turn.out;
-        let reads = self.take_waiting_reads();
-        out.reads
-            .extend(reads.map(|reader| (reader, Err(error.clone()))));
-        let transitions = self.transitions();
-        // These proposals were appended while the group was moving to another shard. They may still commit, so their outcome is
-        // unknown.
-        let detached_proposals = transitions
-            .detached_proposals
-            .iter_mut()
-            .flat_map(std::mem::take);
-        out.refused
-            .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
-        let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
-        // The caller of each membership change gets the response "unknown outcome", which `AppendedChange::into_response` builds.
-        // The `proposed` changes are not appended yet, so they are converted with the placeholder `Term::ZERO`. The response ignores it.
-        let proposed = proposed
-            .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
-        let appended = std::mem::take(&mut transitions.appended_changes).into_values();
-        out.answers
-            .extend(proposed.chain(appended).map(AppendedChange::into_response));
-    }
-
-    /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.
-    pub(super) fn on_fatal_error(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
-        self.fail_requests(turn, &ReadError::Fenced(error.clone()));
-        let (out, transitions) = (&mut turn.out, self.transitions());
-        let fenced = || error.clone();
-        let join_callers = transitions.join_callers.drain(..);
-        let join_callers = join_callers
-            .map(|(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(fenced()))));
-        let leave_callers = transitions.leave_callers.drain(..);
-        let leave_callers = leave_callers
-            .map(|reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(fenced()))));
-        out.answers.extend(join_callers.chain(leave_callers));
-        out.send.extend(self.raft.wake_ups_before_stop()); // these messages wake idle peers, so that they stop relying on this node
-        out.events.push(GroupEvent::LeaderUpdated {
-            group: self.group,
-            term: self.raft.term(),
-            leader: None,
-        });
-    }
-
-    /// Takes the core's effects, and updates the replica's share of the shard's memory budgets.
-    fn take_core_effects(&mut self, turn: &mut Turn<P, R>) -> Box<Effects> {
-        let held_bytes = self.held_proposals.as_ref().map_or(0, |held| held.bytes);
-        let uncommitted = self.raft.uncommitted_bytes() + held_bytes;
-        turn.uncommitted_bytes += uncommitted;
-        turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        let is_moving = self.is_moving();
-        // The core does no I/O, so it gets stored entries and snapshots through `source`. `fetches` are the reads from the disk.
-        // `rewrites` counts the log's truncations and installed snapshots, which make the result of an earlier read stale.
-        let mut source = ReplicaSource {
-            group: self.group,
-            rewrites: self.raft.log().rewrites(),
-            fetches: &mut turn.fetches,
-            snapshots: &mut self.snapshots,
-            needs_payloads: !self.is_witness,
-        };
-        // This call acts only if the log conflicts with a peer's, for example after the group was bootstrapped twice. It then searches
-        // the log for commands with client data, because the replica may be deleted only if it has none.
-        self.raft
-            .search_for_client_data(&mut source, &turn.has_no_client_data);
-        let has_capacity = turn.apply_budget.has_capacity();
-        self.raft.set_may_apply(has_capacity && !is_moving);
-        let effects = self
-            .raft
-            .take_effects_buffer(&mut source)
-            .unwrap_or_default();
-        // The core reports its bytes in the apply stage, and whether more committed entries are ready to follow.
-        let (applying_bytes, has_more_to_apply) = self.raft.apply_backlog();
-        let waits_for_budget = has_more_to_apply && !has_capacity;
-        (turn.apply_budget).update_usage(
-            self.group,
-            &mut self.applying_bytes,
-            applying_bytes,
-            waits_for_budget,
-        );
-        turn.fetches.drop_results(self.group); // the core has had its chance to use the entries that were read from the disk
-        let cached_bytes = self.raft.release_entries(); // drops the cached entries that are not needed, and returns the size of the rest
-        turn.cache_budget
-            .update_usage(self.group, &mut self.cache_usage, cached_bytes);
-        effects
-    }
-
-    /// Handles all effects other than writes.
-    fn dispatch_effects(&mut self, turn: &mut Turn<P, R>, effects: &mut Effects) {
-        self.queue_messages(turn, &mut effects.send);
-        for outcome in effects.proposals.drain(..) {
-            self.on_proposal_outcome(turn, outcome);
-        }
-        self.submit_committed(turn, std::mem::take(&mut effects.apply));
-        for ReadOutcome { request, index } in effects.reads.drain(..) {
-            self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
-        }
-        if let Some((term, leader)) = effects.leader.take() {
-            // The node keeps track of the groups that it leads, in order to spread the leaders evenly.
-            self.update_leader_balance(turn);
-            if leader.is_some() {
-                self.retry_reads_at_new_leader(turn);
-                self.update_leadership_request(turn);
-            }
-            turn.emit(GroupEvent::LeaderUpdated {
-                group: self.group,
-                term,
-                leader,
-            });
-        }
-        // Pass on the newly learned peer addresses.
-        turn.out.learned.append(&mut effects.learned);
-        // `left` is set if the group has removed this replica.
-        let membership_after_removal = effects.left.take();
-        if membership_after_removal.is_some()
-            && turn.supervision.has_control_plane()
-            && self.raft.is_excluded_by_recovery()
-        {
-            // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. An outcast stops, and
-            // stays until the control plane (the layer that manages the node's groups) has exported its data. Without a control plane,
-            // the next branch handles an outcast like any other removed replica.
-            self.stop_as_outcast(turn);
-        } else if let Some(membership) = membership_after_removal {
-            self.delete_or_keep_for_export(turn, *membership);
-        }
-        // The next three calls do nothing for a healthy member.
-        self.advance_rejoin(turn); // acts after the disk was wiped or rolled back, so that the replica joins its group again
-        self.handle_conflict_or_waiting_leave(turn); // acts if the log conflicts with a peer's, or a `Leave` call waits for an export
-        self.maybe_export_unverified_replica(turn); // acts if the replica is too far behind to verify its log against the group's
-        self.respond_to_join_callers(turn, effects.join_refused.take());
-        if let Some(index) = effects.unreadable.take() {
-            self.on_unreadable(turn, index);
-        }
-        self.maybe_serve_again(turn);
-        self.maybe_save(turn); // saves a snapshot, for example because a peer needs one
     }
 }

@@ -1,7 +1,7 @@
 //! Reserves what a replica needs before it writes a snapshot file, so that many groups cannot fill the disk with such files.
 //!
 //! A leader writes a snapshot file when a peer needs entries that are already compacted. After an outage, a peer may need one from
-//! thousands of groups at once. Before `snapshots.rs` starts to write such a file, the replica therefore reserves:
+//! thousands of groups at once. Before the module `snapshots` starts to write such a file, the replica therefore reserves:
 //!
 //! 1. A **transfer slot**, which is a permit for one file to wait for that peer. The slots of each peer are limited. The slot is
 //!    released when the peer has received the file.

@@ -19,8 +19,8 @@ const FUZZED: [&str; 6] = [
     "raft/",
     "compat/",
     "shard",
-    "apply.rs",
-    "snapshot.rs",
+    "apply",
+    "snapshot",
     "start.rs",
 ];
 

@@ -1,0 +1,158 @@
+//! Starts and stops a [`Host`].
+//!
+//! The start creates the *shards* (the event loops that run the groups), restores the stored groups on them, and spawns the threads. The
+//! shutdown closes the queues of those threads, joins them, and flushes the state machine.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+use super::addresses::AddressBook;
+use super::applying::ApplyStage;
+use super::balance::BusyTime;
+use super::observer::Observer;
+use super::shard_map::ShardMap;
+use super::snapshots::SnapshotQueues;
+use super::threads::Thread;
+use super::turns::ShardRunner;
+use super::{Host, Inner, Parts};
+use crate::budget::Budget;
+use crate::config::Config;
+use crate::error::StartError;
+use crate::leading::Leading;
+use crate::mailbox::Mailbox;
+use crate::metrics::Metrics;
+use crate::shard::{PeerBudget, RejoinPolicy};
+use crate::start::Start;
+use crate::state_machine::StateMachine;
+use crate::task_queue::TaskQueue;
+
+impl<M: StateMachine> Host<M> {
+    /// Starts all groups that the log holds, and the threads that run them.
+    pub fn start(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
+        Self::start_with(config, parts, RejoinPolicy::Automatic)
+    }
+
+    /// Like [`Host::start`], but a replica that has lost its data waits for an operator instead of rejoining its group.
+    #[doc(hidden)]
+    pub fn start_without_rejoins(config: Config, parts: Parts<M>) -> Result<Self, StartError> {
+        Self::start_with(config, parts, RejoinPolicy::Manual)
+    }
+
+    fn start_with(
+        config: Config,
+        parts: Parts<M>,
+        rejoin_policy: RejoinPolicy,
+    ) -> Result<Self, StartError> {
+        config.validate()?;
+        let seed = config.seed.unwrap_or_else(rand::random);
+        let shard_count = config.shards as usize;
+        let inner = Arc::new(Inner {
+            started_at: Instant::now(),
+            mailboxes: (0..shard_count).map(|_| Mailbox::default()).collect(),
+            runners: (0..shard_count).map(|_| ShardRunner::new()).collect(),
+            shard_map: ShardMap::default(),
+            tick_tasks: (0..shard_count).map(|_| Mutex::default()).collect(),
+            busy_times: (0..shard_count).map(|_| BusyTime::default()).collect(),
+            apply_stages: (0..shard_count)
+                .map(|_| ApplyStage::new(&parts.machine))
+                .collect(),
+            snapshot_queues: SnapshotQueues::new(),
+            fetches: TaskQueue::default(),
+            addresses: AddressBook::default(),
+            leading: Leading::default(),
+            membership_calls: Mutex::default(),
+            proposal_budget: Budget::new(config.queue_bytes),
+            // The snapshot store's `account` tracks the disk's free space. If the store has none, the space counts as unlimited.
+            peer_budget: Arc::new(
+                parts
+                    .snapshots
+                    .account()
+                    .map(PeerBudget::new)
+                    .unwrap_or_default(),
+            ),
+            supervision: Arc::default(),
+            metrics: Metrics::default(),
+            runtime: Handle::try_current()
+                .ok()
+                .filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread),
+            is_drained: Mutex::new(false),
+            stalled_shards: AtomicU32::new(0),
+            last_slow_write_at: Mutex::default(),
+            stopping: AtomicBool::new(false),
+            config,
+            parts,
+        });
+        let start = Start {
+            config: &inner.config,
+            log: &inner.parts.log,
+            machine: &inner.parts.machine,
+            snapshots: &*inner.parts.snapshots,
+        };
+        let mut shards =
+            start.new_shards(seed, rejoin_policy, &inner.peer_budget, &inner.supervision);
+        start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
+        // The observer receives the callbacks of the log and of the transport.
+        let observer = Arc::new(Observer {
+            host: Arc::downgrade(&inner),
+        });
+        inner.parts.log.set_observer(observer.clone());
+        let host = Self {
+            inner,
+            threads: Mutex::default(),
+        };
+        for (shard_id, shard) in shards.into_iter().enumerate() {
+            host.spawn(Thread::Shard(shard_id), move |inner| {
+                inner.run_shard(shard_id, shard);
+            })?;
+            host.spawn(Thread::Applier(shard_id), move |inner| {
+                inner.run_applier(shard_id);
+            })?;
+        }
+        for index in 0..host.inner.config.snapshot_threads {
+            host.spawn(Thread::Snapshots(index), |inner| inner.run_snapshots())?;
+        }
+        // Snapshots below `small_snapshot_bytes` get threads of their own. With a limit of 0, no snapshot counts as small.
+        if host.inner.parts.machine.small_snapshot_bytes() > 0 {
+            host.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
+        }
+        for index in 0..host.inner.config.reader_threads {
+            host.spawn(Thread::Reader(index), |inner| inner.run_reader())?;
+        }
+        host.spawn(Thread::Timer, |inner| inner.run_timer())?;
+        host.inner.parts.transport.set_observer(observer);
+        Ok(host)
+    }
+
+    /// Stops all groups and threads, and flushes the state machine. Blocks, and may be called again. The log stays open: the
+    /// code that opened it must close it.
+    pub fn shut_down(&self) -> Result<(), M::Error> {
+        self.inner.stopping.store(true, Ordering::Release);
+        self.inner.parts.transport.shut_down();
+        for mailbox in &self.inner.mailboxes {
+            mailbox.close();
+        }
+        self.inner.snapshot_queues.close();
+        self.inner.fetches.close();
+        for thread in self.threads.lock().drain(..) {
+            thread.thread().unpark(); // the timer thread sleeps by parking
+            if thread.join().is_err() {
+                tracing::error!("a thread of the host panicked");
+            }
+        }
+        self.inner.parts.machine.flush_before_stop()
+    }
+}
+
+impl<M: StateMachine> Drop for Host<M> {
+    fn drop(&mut self) {
+        if !self.inner.stopping.load(Ordering::Acquire)
+            && let Err(error) = self.shut_down()
+        {
+            tracing::error!(%error, "the state machine could not be flushed");
+        }
+    }
+}

@@ -1,0 +1,203 @@
+//! Merges the log writes of one turn into a **batch**, and holds back the work that depends on them until that batch is durable.
+//!
+//! A **turn** is one iteration of the shard's loop. A batch is identified by its sequence number, the **ticket**.
+//!
+//! 1. `collect_effects` takes the output of each **dirty** replica, which is one whose Raft logic (its **core**) may have output.
+//! 2. `submit_batch` returns the writes to the shard's caller, which appends them to the log.
+//! 3. `on_durable` releases the waiting work in a later turn.
+
+use std::collections::BTreeMap;
+
+use super::effects::AdminResponse;
+use super::replica::Replica;
+use super::run_queue::Step;
+use super::{BootstrapReply, Shard};
+use crate::raft::effects::Snapshot;
+use crate::raft::message::Envelope;
+use crate::traits::{GroupWrite, WriteBatch};
+use crate::types::GroupId;
+
+/// The work that waits until a batch is durable.
+#[derive(Default)]
+pub(super) struct BatchInFlight {
+    /// The batch's sequence number, by which the log reports it as durable.
+    pub(super) ticket: u64,
+    /// The tick in which the batch was submitted to the log.
+    pub(super) queued_at: u64,
+    /// The cores to notify when the batch is durable, as `(group, write number)`. Each core numbers its own writes, independently of
+    /// tickets. The data to write is not kept here.
+    pub(super) writes: Vec<(GroupId, u64)>,
+    /// Messages that may be sent only when this batch and all earlier ones are durable.
+    pub(super) messages: Vec<Envelope>,
+    /// Callbacks of the calls to bootstrap (create) a group that the batch completes.
+    pub(super) replies: Vec<BootstrapReply>,
+    /// Groups whose new [`Description`] (metadata such as the membership) is in the batch.
+    pub(super) descriptions: Vec<GroupId>,
+    /// Snapshots that the state machine may restore once the batch is durable.
+    pub(super) installs: Vec<(GroupId, Snapshot)>,
+    /// Groups that the batch removes from the log.
+    pub(super) removed_groups: Vec<GroupId>,
+}
+
+impl<P, R> Shard<P, R> {
+    /// Runs the queued steps, collects the effects of all dirty replicas, and merges their writes into one batch.
+    pub(super) fn collect_effects(&mut self) {
+        let mut batch = std::mem::take(&mut self.spare_batch);
+        batch.ticket = self.ticket + 1;
+        let mut meta_writes = Vec::new();
+        self.take_removal_writes(&mut batch, &mut meta_writes);
+        for (write, reply) in self.creation_writes.drain(..) {
+            batch.replies.extend(reply);
+            meta_writes.push(write);
+        }
+        let descriptions = std::mem::take(&mut self.turn.descriptions);
+        for (group, meta) in descriptions {
+            batch.descriptions.push(group);
+            meta_writes.push(GroupWrite {
+                meta: Some(meta),
+                ..GroupWrite::new(group)
+            });
+        }
+        let mut writes = MergedWrites::new(meta_writes);
+        for group in std::mem::take(&mut self.turn.dirty) {
+            // A visit has no input. It only collects the replica's effects.
+            self.queue.push(group, Step::Visit);
+        }
+        let mut in_flight = std::mem::take(&mut self.in_flight);
+        self.run_queue(|replica, turn| {
+            if turn.fatal_error.is_none() {
+                replica.collect_effects(turn, &mut batch, &mut writes);
+                // A replica learns that its write is durable in one of two ways. Normally it checks that itself, at its next input.
+                // If work waits for the write, the replica *subscribes*: it adds itself to the batch's `writes`, and `on_durable`
+                // notifies it.
+                replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
+            }
+        });
+        self.in_flight = in_flight;
+        batch.replies.append(&mut self.repeated_bootstraps);
+        self.submit_batch(batch, writes.all);
+    }
+
+    /// Submits the turn's `writes` (the data for the log), and decides when the waiting work in `batch` is released:
+    ///
+    /// - If there are writes, the work waits until they are durable.
+    /// - Otherwise, it waits for the newest batch in flight.
+    /// - If no batch is in flight either, messages and replies are released at once, and the rest in the next turn.
+    fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
+        let out = &mut self.turn.out;
+        if !writes.is_empty() {
+            // The module `pacing` tracks which groups write. It delays a busy group's proposals only while several groups compete.
+            self.turn.supervision.log_writers.on_batch(&writes);
+            self.ticket = batch.ticket;
+            batch.queued_at = self.turn.ticks;
+            self.in_flight.push_back(batch);
+            out.write = Some(WriteBatch {
+                shard: self.id,
+                ticket: self.ticket,
+                writes,
+            });
+            return;
+        }
+        if let Some(newest) = self.in_flight.back_mut() {
+            newest.writes.append(&mut batch.writes);
+            newest.messages.append(&mut batch.messages);
+            newest.replies.append(&mut batch.replies);
+            newest.installs.append(&mut batch.installs);
+        } else {
+            out.wants_turn |= !batch.writes.is_empty() || !batch.installs.is_empty();
+            self.writes_without_batch.append(&mut batch.writes);
+            self.installs_without_batch = batch.installs;
+            out.send.append(&mut batch.messages);
+            let replies = batch.replies.into_iter();
+            let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
+            out.answers.extend(responses);
+        }
+        (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
+    }
+
+    /// Releases the work that has waited for the batches up to `ticket`.
+    pub(super) fn on_durable(&mut self, ticket: u64) {
+        while self
+            .in_flight
+            .front()
+            .is_some_and(|batch| batch.ticket <= ticket)
+        {
+            let Some(mut batch) = self.in_flight.pop_front() else {
+                return;
+            };
+            self.turn.durable_ticket = batch.ticket;
+            for (group, number) in batch.writes.drain(..) {
+                self.queue.push(group, Step::Durable(number));
+            }
+            // Descriptions and installs are handled below without the run queue, and must not overtake the queued steps.
+            if !batch.descriptions.is_empty() || !batch.installs.is_empty() {
+                self.run_steps();
+            }
+            self.turn.out.send.append(&mut batch.messages);
+            (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
+            for group in batch.descriptions {
+                self.with_replica(group, Replica::on_description_durable);
+            }
+            for (group, snapshot) in batch.installs {
+                self.with_replica(group, |replica, turn| replica.restore_state(turn, snapshot));
+            }
+            self.on_removals_durable(batch.removed_groups);
+            let replies = batch.replies.into_iter();
+            let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
+            self.turn.out.answers.extend(responses);
+        }
+    }
+
+    /// Returns the batch to write at shutdown, which holds the commit indexes that have not been written yet. The next startup can
+    /// then apply every entry that this node has served, even without a quorum.
+    pub(crate) fn write_at_shutdown(&mut self) -> Option<WriteBatch> {
+        let writes = self.groups.iter_mut().filter_map(|(_, replica)| {
+            Some(GroupWrite {
+                hard_state: Some(replica.raft.unwritten_commit()?),
+                ..GroupWrite::new(replica.group)
+            })
+        });
+        let writes: Vec<_> = writes.collect();
+        (self.turn.fatal_error.is_none() && !writes.is_empty()).then(|| WriteBatch {
+            shard: self.id,
+            ticket: self.ticket + 1,
+            writes,
+        })
+    }
+}
+
+/// The writes of one turn, merged into one for each group.
+pub(super) struct MergedWrites {
+    all: Vec<GroupWrite>,
+    /// The positions in `all` of the *metadata writes*, which create or remove a group, or change its description. A linear search for
+    /// each write would take quadratic time after a bootstrap of thousands of groups.
+    meta_positions: BTreeMap<GroupId, usize>,
+}
+
+impl MergedWrites {
+    /// Starts with the turn's metadata writes.
+    fn new(meta_writes: Vec<GroupWrite>) -> Self {
+        let positions = meta_writes.iter().enumerate();
+        Self {
+            meta_positions: positions
+                .map(|(position, write)| (write.group, position))
+                .collect(),
+            all: meta_writes,
+        }
+    }
+
+    /// Adds the write of a group's core. It replaces the group's metadata write, if there is one, and inherits that write's `meta`
+    /// unless it has its own.
+    pub(super) fn merge(&mut self, write: GroupWrite) {
+        if write.is_empty() {
+            return;
+        }
+        match self.meta_positions.get(&write.group) {
+            Some(&position) => {
+                let meta = write.meta.or(self.all[position].meta.take());
+                self.all[position] = GroupWrite { meta, ..write };
+            }
+            None => self.all.push(write),
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Handles this node's requests to leave a group, and the cancellation of a join or a leave.
+//!
+//! A member asks its leader to remove it. A **joining** replica, which has not received the group's state yet, may be deleted without
+//! asking. In both cases, the caller gets its response when the replica has been deleted.
+//!
+//! A **rejoin** replaces a replica that its group cannot trust with a new one. [`super::pending_rejoin`] describes the two kinds.
+
+use crate::error::LeaveError;
+use crate::raft::extensions::joining::DesiredMembership;
+use crate::raft::lifecycle::Deletion;
+use crate::raft::membership::MemberRole;
+use crate::shard::replica::Replica;
+use crate::shard::turn::Turn;
+use crate::shard::{AdminResponse, LeaveReply, Shard};
+use crate::types::GroupId;
+
+impl<P, R> Shard<P, R> {
+    /// Handles a request to leave a group.
+    pub(in crate::shard) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
+        if let Some(rejoin) = self.pending_rejoin(group)
+            && rejoin.is_automatic
+        {
+            // The leader would ignore a request to leave during the rejoin, so the node asks when the rejoin has ended.
+            rejoin.leave_callers.push(reply);
+            return;
+        }
+        let turn = &mut self.turn;
+        let result = if let Some(error) = &turn.fatal_error {
+            Err(LeaveError::Fenced(error.clone()))
+        } else if let Some(removing) = self.removing.get_mut(&group) {
+            if !removing.has_deletion_failed {
+                removing.leave_callers.push(reply); // the caller waits for the deletion that is already running
+                return;
+            }
+            Ok(()) // the node has left: the log has deleted the replica, and only the clean-up of its files has failed
+        } else if let Some(replica) = self.groups.get_mut(&group) {
+            return replica.on_leave(turn, reply);
+        } else {
+            let has_left = self.left_groups.contains_key(&group);
+            has_left.then_some(()).ok_or(LeaveError::NotAMember(group))
+        };
+        turn.respond(AdminResponse::Leave(reply, result));
+    }
+}
+
+impl<P, R> Replica<P, R> {
+    /// Starts to leave the group. The caller gets its response when the replica has been deleted.
+    fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
+        // An *export* saves a replica's data to a file, and then deletes the replica. A replica whose log conflicts with the group's
+        // cannot ask for its removal, so it leaves by an export. The same holds for a replica that already awaits an export.
+        if self.try_leave_by_export(turn) {
+            self.transitions().leave_callers.push(reply);
+            return self.mark_dirty(turn); // makes the shard collect the replica's output
+        }
+        if let Some(error) = self.leave_error() {
+            turn.respond(AdminResponse::Leave(reply, Err(error)));
+            return;
+        }
+        self.transitions().leave_callers.push(reply);
+        if self.may_leave_unilaterally() {
+            self.abandon_join(turn);
+        } else if self.raft.rejoins_as().is_none() {
+            // The node asks to leave at once. During an automatic rejoin, the request would instead wait until that rejoin has ended.
+            self.set_desired_membership(turn, Some(DesiredMembership::Leave));
+        }
+    }
+
+    /// Whether the replica can be deleted without its group's consent. All of these must hold:
+    /// - It is joining, and has no entries. `Deletion::OnRequest` marks the lifecycle phases in which that holds.
+    /// - It cannot count towards a quorum yet. A witness (a voter without data) may count even while it is joining.
+    /// - It knows no leader. A replica that knows one is already a member, so the group must remove it first.
+    fn may_leave_unilaterally(&self) -> bool {
+        let may_count_in_quorum = self.is_witness && self.raft.may_count_as_member();
+        let phase_allows_deletion = self.phase().rights().deletion == Deletion::OnRequest;
+        phase_allows_deletion && !may_count_in_quorum && self.raft.leader().is_none()
+    }
+
+    /// Returns an error if other members would remain, but none of them is a voter with data.
+    fn leave_error(&self) -> Option<LeaveError> {
+        let membership = self.raft.membership();
+        let own_id = self.raft.node();
+        let mut others = membership.members.iter().filter(|(id, _)| **id != own_id);
+        let is_alone = others.clone().next().is_none();
+        let has_other_voter = others.any(|(_, member)| member.role == MemberRole::Voter);
+        (!is_alone && !has_other_voter).then_some(LeaveError::LastVoter)
+    }
+
+    /// Cancels the pending requests to join or leave. A joining replica that no leader has contacted is deleted. A replica that
+    /// is already a member continues to catch up.
+    pub(in crate::shard) fn cancel_join_or_leave(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().join_callers.clear();
+        self.transitions().leave_callers.clear();
+        let should_delete = self.may_leave_unilaterally();
+        // A rejoin of either kind continues, because no caller has requested it.
+        let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
+        self.set_desired_membership(
+            turn,
+            automatic_rejoin.or_else(|| self.desired_after_quarantine()),
+        );
+        if should_delete {
+            self.abandon_join(turn);
+        }
+    }
+
+    /// Deletes a joining replica. That is safe, because it has acknowledged no entries, and the log keeps its vote.
+    fn abandon_join(&mut self, turn: &mut Turn<P, R>) {
+        let membership = self.raft.membership().clone();
+        self.schedule_deletion(turn, membership);
+    }
+}

@@ -1,0 +1,130 @@
+//! Carries a rejoin from a deleted replica to the new one.
+//!
+//! If a group cannot trust this node's replica, the node deletes that replica, and a new one **rejoins**. A rejoin needs no caller.
+//! There are two kinds:
+//!
+//! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`crate::shard::rejoining`]). It is stored in the
+//!   log, so it survives a restart. `raft.rejoins_as()` holds the role and address to request, and is `None` at all other times.
+//! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
+//!   acknowledged entry. It counts as joining (`is_joining`), and requests its former role and address.
+
+use crate::error::{JoinError, LeaveError};
+use crate::raft::extensions::joining::DesiredMembership;
+use crate::raft::membership::{Member, Membership};
+use crate::shard::replica::Replica;
+use crate::shard::{AdminResponse, JoinReply, LeaveReply, Shard};
+use crate::traits::LogError;
+use crate::types::GroupId;
+
+/// A pending rejoin of either kind. It starts when the old replica has been deleted.
+pub(in crate::shard) struct Rejoin {
+    /// The role and address to request.
+    desired_member: Member,
+    /// Callers that wait for the join, each with the role and address that it requested.
+    pub(super) join_callers: Vec<(Member, JoinReply)>,
+    /// Callers that wait for the node to leave after it has rejoined. Only an automatic rejoin has any.
+    pub(super) leave_callers: Vec<LeaveReply>,
+    /// True for an automatic rejoin, and false for a rejoin after quarantine.
+    pub(super) is_automatic: bool,
+}
+
+impl Rejoin {
+    /// Returns an automatic rejoin that a restart has interrupted.
+    pub(in crate::shard) fn resumed(desired_member: Member) -> Self {
+        Self {
+            desired_member,
+            join_callers: Vec::new(),
+            leave_callers: Vec::new(),
+            is_automatic: true,
+        }
+    }
+
+    /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an automatic rejoin stores
+    /// them.
+    pub(in crate::shard) fn member_to_store(&self) -> Option<&Member> {
+        self.is_automatic.then_some(&self.desired_member)
+    }
+
+    /// Returns an error response for each waiting caller. Called when a failure of the log has stopped ("fenced") the shard for good.
+    pub(in crate::shard) fn into_failures(
+        self,
+        error: &LogError,
+    ) -> impl Iterator<Item = AdminResponse> {
+        let join = |(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(error.clone())));
+        let leave = |reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(error.clone())));
+        let leave_callers = self.leave_callers.into_iter().map(leave);
+        self.join_callers.into_iter().map(join).chain(leave_callers)
+    }
+}
+
+impl<P, R> Replica<P, R> {
+    /// Takes the rejoin that must follow this replica's deletion, if any.
+    pub(in crate::shard) fn take_rejoin(&mut self) -> Option<Rejoin> {
+        let rejoins_as = self.raft.rejoins_as().cloned();
+        let is_automatic = rejoins_as.is_some();
+        let leave_callers = if is_automatic {
+            std::mem::take(&mut self.transitions().leave_callers)
+        } else {
+            Vec::new() // the replica's deletion completes these calls
+        };
+        // The role and address of a rejoin after quarantine, or `None` if there is no such rejoin.
+        let requested_in_quarantine = self
+            .raft
+            .requested_member()
+            .filter(|_| self.raft.is_quarantined());
+        let desired_member = rejoins_as.or(requested_in_quarantine)?;
+        let join_callers = std::mem::take(&mut self.transitions().join_callers);
+        Some(Rejoin {
+            desired_member,
+            join_callers,
+            leave_callers,
+            is_automatic,
+        })
+    }
+
+    /// Returns a request to join with the former role and address, if the replica is quarantined and knows them.
+    pub(in crate::shard) fn desired_after_quarantine(&self) -> Option<DesiredMembership> {
+        let members = &self.raft.membership().members;
+        let desired_member = members.get(&self.raft.node());
+        desired_member
+            .filter(|_| self.raft.is_quarantined())
+            .cloned()
+            .map(DesiredMembership::Join)
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// Creates a new replica in place of a deleted one, and starts its join. `reported_membership` is the group's last known
+    /// membership, which names the peers to contact.
+    pub(in crate::shard) fn rejoin(
+        &mut self,
+        group: GroupId,
+        rejoin: Rejoin,
+        mut reported_membership: Membership,
+    ) {
+        // The group may already have removed this node, but the new replica's membership must list it.
+        let own_member = reported_membership.members.entry(self.turn.config.node);
+        own_member.or_insert_with(|| rejoin.desired_member.clone());
+        self.create_joining(
+            group,
+            reported_membership,
+            rejoin.desired_member.role,
+            rejoin.member_to_store(),
+        );
+        let Rejoin {
+            desired_member,
+            join_callers,
+            leave_callers,
+            ..
+        } = rejoin;
+        // The last caller's request takes precedence over the rejoin's own role and address.
+        let member_to_request = join_callers
+            .last()
+            .map_or(desired_member, |(requested, _)| requested.clone());
+        self.with_replica(group, |replica, turn| {
+            replica.transitions().join_callers = join_callers;
+            replica.transitions().leave_callers = leave_callers;
+            replica.request_join(turn, member_to_request);
+        });
+    }
+}

@@ -1,0 +1,151 @@
+//! Proposes membership changes for callers on this node, and responds to those callers.
+//!
+//! The caller of a change waits as a `ProposedChange` until the change has a log index, and then as an `AppendedChange`.
+//! It gets a success once the change is applied and *in effect*, which means that the replica's Raft logic (its *core*) uses the new
+//! membership. [The parent module](super) lists the steps that lead there.
+
+use crate::error::ChangeMembershipError;
+use crate::raft::conf_change::ConfChange;
+use crate::raft::effects::Input;
+use crate::raft::membership::Membership;
+use crate::shard::replica::Replica;
+use crate::shard::turn::Turn;
+use crate::shard::{AdminResponse, MembershipReply, Shard};
+use crate::types::{GroupId, Index, Term};
+
+/// A caller that waits for a change whose log index is not known yet.
+pub(in crate::shard) struct ProposedChange {
+    /// The tick in which the request arrived.
+    pub requested_at: u64,
+    pub reply: MembershipReply,
+}
+
+/// A caller that waits for a change whose log index is known.
+pub(in crate::shard) struct AppendedChange {
+    reply: MembershipReply,
+    /// The tick in which the request arrived.
+    pub requested_at: u64,
+    /// The term of the change's entry. Another leader may have put a different entry at that index.
+    pub(super) term: Term,
+    /// The resulting membership, or `None` while the change is not in effect. The response also waits until the entry is applied,
+    /// because the leader would refuse the caller's next change before that.
+    pub(super) membership: Option<Membership>,
+}
+
+impl AppendedChange {
+    pub(in crate::shard) fn new(reply: MembershipReply, requested_at: u64, term: Term) -> Self {
+        Self {
+            reply,
+            requested_at,
+            term,
+            membership: None,
+        }
+    }
+
+    /// Returns the response for the caller: the resulting membership, or an unknown outcome if the change is not in effect.
+    pub(in crate::shard) fn into_response(self) -> AdminResponse {
+        let result = self.membership.ok_or(ChangeMembershipError::Unknown);
+        AdminResponse::Membership(self.reply, result)
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// Proposes a membership change for a caller on this node. The leader may refuse it.
+    pub(in crate::shard) fn on_change_membership(
+        &mut self,
+        group: GroupId,
+        change: ConfChange,
+        reply: MembershipReply,
+    ) {
+        let turn = &mut self.turn;
+        let error = match (&turn.fatal_error, self.groups.get_mut(&group)) {
+            (Some(error), _) => ChangeMembershipError::Fenced(error.clone()),
+            (None, None) => ChangeMembershipError::UnknownGroup(group),
+            (None, Some(replica)) => return replica.on_change_membership(turn, change, reply),
+        };
+        turn.respond(AdminResponse::Membership(reply, Err(error)));
+    }
+}
+
+impl<P, R> Replica<P, R> {
+    fn on_change_membership(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        change: ConfChange,
+        reply: MembershipReply,
+    ) {
+        let request = turn.next_request_number();
+        self.transitions().proposed_changes.insert(
+            request,
+            ProposedChange {
+                requested_at: turn.ticks,
+                reply,
+            },
+        );
+        let change = Box::new(change);
+        self.step(turn, Input::ProposeConfChange { request, change });
+    }
+
+    /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
+    ///
+    /// Returns a change whose caller must get its response at once, if there is one:
+    /// - Normally, `appended` starts to wait at `index`. The result is any earlier change that it displaces there.
+    /// - The leader's message with the index may arrive after the entry has reached step 1 or taken effect. The result is then `appended`.
+    pub(in crate::shard) fn record_appended_change(
+        &mut self,
+        index: Index,
+        mut appended: AppendedChange,
+    ) -> Option<AppendedChange> {
+        if index > self.submitted_index.max(self.raft.membership().index) {
+            return self.transitions().appended_changes.insert(index, appended);
+        }
+        // The leader's message is late. The caller gets a success only if its own entry is applied, and has produced the current
+        // membership. Otherwise the outcome is unknown.
+        let membership = self.raft.membership();
+        let is_applied = index <= self.raft.log().applied();
+        let is_same_entry =
+            membership.index == index && self.raft.log().term(index) == Some(appended.term);
+        appended.membership = (is_applied && is_same_entry).then(|| membership.clone());
+        Some(appended)
+    }
+
+    /// Fails the callers whose changes have an index up to `last_index`, but have not taken effect. Those changes never will.
+    pub(super) fn fail_refused_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
+        let refused = self.take_changes(last_index, |appended| appended.membership.is_none());
+        let refused = refused.into_iter().map(|appended| {
+            AdminResponse::Membership(appended.reply, Err(ChangeMembershipError::Refused))
+        });
+        turn.out.answers.extend(refused);
+    }
+
+    /// Responds to the callers whose changes are in effect and applied.
+    pub(in crate::shard) fn respond_to_changes(&mut self, turn: &mut Turn<P, R>, applied: Index) {
+        if self.transitions.is_none() {
+            return;
+        }
+        let is_in_effect = |appended: &AppendedChange| appended.membership.is_some();
+        let changes = self.take_changes(applied, is_in_effect);
+        let answers = changes.into_iter().map(AppendedChange::into_response);
+        turn.out.answers.extend(answers);
+    }
+
+    /// Takes the waiting changes at indexes up to `last_index` that satisfy `predicate`.
+    pub(in crate::shard) fn take_changes(
+        &mut self,
+        last_index: Index,
+        predicate: impl Fn(&AppendedChange) -> bool,
+    ) -> Vec<AppendedChange> {
+        let Some(transitions) = &mut self.transitions else {
+            return Vec::new();
+        };
+        let appended = transitions.appended_changes.range(..=last_index);
+        let indexes: Vec<Index> = appended
+            .filter(|(_, change)| predicate(change))
+            .map(|(&index, _)| index)
+            .collect();
+        let indexes = indexes.iter();
+        indexes
+            .filter_map(|index| transitions.appended_changes.remove(index))
+            .collect()
+    }
+}

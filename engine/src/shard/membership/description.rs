@@ -1,0 +1,51 @@
+//! Builds and writes a replica's *description*: its metadata in the log, such as its membership.
+//!
+//! The *core* (`self.raft`) is the replica's Raft logic. A *witness* is a voter without a state machine.
+
+use bytes::Bytes;
+
+use crate::description::Description;
+use crate::shard::replica::Replica;
+use crate::shard::turn::Turn;
+
+impl<P, R> Replica<P, R> {
+    /// Copies `is_witness` from the core. Returns whether a witness has become a member with data.
+    pub(in crate::shard) fn update_witness_flag(&mut self) -> bool {
+        let was_witness = std::mem::replace(&mut self.is_witness, self.raft.is_witness());
+        was_witness && !self.is_witness
+    }
+
+    /// Returns the metadata that the log must store for this replica.
+    pub(in crate::shard) fn description(&self) -> Description {
+        Description {
+            standing: self.raft.standing(), // the stored part of the replica's lifecycle phase
+            is_witness: self.is_witness,
+            membership: self.raft.stored_membership(),
+        }
+    }
+
+    /// Returns the replica's description as the log stores it. It also records two activities that a restart must resume: rejoining
+    /// the group after a loss of data, and exporting the replica's data to a file before its deletion.
+    pub(in crate::shard) fn encoded_description(&self) -> Bytes {
+        let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
+        let awaits_export = self.raft.membership_after_export().is_some();
+        if awaits_export {
+            Description::with_export_note(&encoded)
+        } else {
+            encoded
+        }
+    }
+
+    /// Adds the replica's description to this turn's log writes.
+    pub(in crate::shard) fn write_description(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().pending_description_writes += 1;
+        let description = self.encoded_description();
+        turn.descriptions.insert(self.group, description);
+    }
+
+    /// Handles the completion of a description write.
+    pub(in crate::shard) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
+        self.transitions().pending_description_writes -= 1;
+        self.release_held_apply_tasks(turn);
+    }
+}

@@ -1,0 +1,57 @@
+//! Uses the *record* that the log keeps of a deleted replica: its term, its vote and its last membership.
+//!
+//! The record is loaded at startup, and lets this node tell a peer that the group has removed that peer too. It also lets a *rejoin*, in
+//! which a new, empty replica takes the place of the deleted one, continue after a restart.
+
+use std::sync::Arc;
+
+use crate::description::Description;
+use crate::raft::membership::Membership;
+use crate::raft::message::Envelope;
+use crate::raft::rpc::{Report, Rpc};
+use crate::shard::Shard;
+use crate::shard::joining::Rejoin;
+use crate::traits::StoredGroup;
+
+impl<P, R> Shard<P, R> {
+    /// At startup, loads the log's record of a group that this node has left. Resumes the rejoin, if the restart has interrupted one.
+    pub fn restore_left(&mut self, stored: &StoredGroup, membership: Membership) {
+        let record = (stored.hard_state, membership.clone().into());
+        self.left_groups.insert(stored.group, record);
+        // During a rejoin, the record (`meta`) also has the role and address with which the replica asks to join.
+        if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
+            self.rejoin(stored.group, Rejoin::resumed(desired_member), membership);
+        }
+    }
+
+    /// Handles a peer's request for the membership of a group that this node has left.
+    ///
+    /// The peer may have been removed too, and this node may be the only one that it can still reach. The peer therefore gets a removal
+    /// notice if the membership in this node's record omits it.
+    pub(in crate::shard) fn respond_after_leaving(&mut self, envelope: &Envelope) {
+        let Some((hard_state, membership)) = self.left_groups.get(&envelope.group) else {
+            return;
+        };
+        let is_membership_request = envelope.message.is_membership_request();
+        // The recorded membership normally omits this node, which has left. If it lists this node and others, it may come from a
+        // cancelled join, and be just the list that the join's caller supplied. The group never committed such a list, so the peer's
+        // absence from it proves nothing.
+        let members = &membership.members;
+        let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
+        if is_membership_request
+            && !is_uncommitted
+            && !membership.configuration().contains(envelope.from)
+        {
+            let notice = Rpc::RemovalNotice(Report {
+                membership: Arc::clone(membership),
+                applied: membership.index,
+                history: None, // a history summarizes the sender's log, which is deleted
+            });
+            // The notice carries the recorded term. A quorum recovery raises the term by a large step, so the peer can detect a recovery.
+            self.turn
+                .out
+                .send
+                .push(envelope.reply(notice, hard_state.term));
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Decides when a replica saves its state, and how. `maybe_save` is the entry point.
+//!
+//! A **save** makes the state durable, so that the log can be compacted. It is either a **snapshot**, which writes a file, or a **flush**
+//! of a state machine that persists its own state.
+//!
+//! A state that becomes corrupt must be rebuilt from a snapshot. A replica that saves by flushes gets that snapshot from a peer. A
+//! replica that has no such peer, or cannot flush, keeps a snapshot file of its own for this purpose. That file is its **fallback**.
+//!
+//! - The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+
+use crate::shard::Shard;
+use crate::shard::replica::Replica;
+use crate::shard::retention::LIVE_PEER_ELECTION_TIMEOUTS;
+use crate::shard::turn::Turn;
+use crate::snapshot::is_worth_saving;
+use crate::space::{Priority, Purpose};
+use crate::types::{GroupId, Index};
+
+impl<P, R> Replica<P, R> {
+    /// Starts a save if a compaction is due, if a peer needs a snapshot, or if the fallback is missing.
+    pub(in crate::shard) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
+        let is_compaction_due = self.is_compaction_due(turn);
+        let submitted_index = self.raft.log().applying();
+        let min_index_for_peer = self.snapshots.min_index_for_peer;
+        // A snapshot for a peer is due if the newest one is too old for that peer, and a new one would be recent enough.
+        let is_peer_snapshot_due =
+            self.snapshots.index() < min_index_for_peer && min_index_for_peer <= submitted_index;
+        let is_save_due = is_compaction_due || is_peer_snapshot_due || self.lacks_fallback();
+        if !is_save_due || self.savable_index(turn).is_none() {
+            return;
+        }
+        let saves_by_flush = self.saves_by_flush(turn);
+        let is_flush_due = is_compaction_due && saves_by_flush;
+        // A flush and a snapshot for a peer alternate if both are due. A snapshot that cannot be written must not block compaction,
+        // and the constant flushes of a busy group must not block the peer's snapshot.
+        let should_flush_first = is_flush_due && !self.snapshots.was_last_save_flush;
+        if is_peer_snapshot_due && !should_flush_first {
+            // A snapshot for a peer needs disk space, and a slot in the bounded queue of files that wait for their transfer.
+            if self.reserve_for_transfer(turn) {
+                return self.start_reserved_snapshot(turn);
+            }
+            if !self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) {
+                self.snapshots.min_index_for_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
+            }
+        }
+        // No snapshot for a peer has started, so the replica saves for its own needs: by a flush if it can, and else by a new fallback.
+        if is_flush_due {
+            self.start_flush(turn, self.oldest_useful_snapshot_index());
+        } else if is_compaction_due || self.lacks_fallback() {
+            let has_started = self.start_fallback_snapshot(turn);
+            if is_compaction_due && !has_started {
+                self.maybe_flush_without_fallback(turn);
+            }
+        }
+    }
+
+    /// Whether nothing could rebuild this replica's state: no other voter has data, and the log is compacted beyond the newest snapshot.
+    fn lacks_fallback(&self) -> bool {
+        self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
+    }
+
+    /// Starts to write the file from which the replica can rebuild its state. Returns false if there is no disk space, or if no
+    /// snapshot can start now.
+    pub(in crate::shard) fn start_fallback_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
+        let purpose = if self.lacks_fallback() {
+            Purpose::NewFallback // the log is compacted already, so the file frees no space, and is written only if space is ample
+        } else {
+            Purpose::Fallback // the file lets the replica compact its log and delete the previous file
+        };
+        let is_reserved =
+            self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
+        if is_reserved {
+            self.start_reserved_snapshot(turn);
+        }
+        is_reserved
+    }
+
+    /// Flushes a persistent state as a last resort, when a compaction is due but no new fallback could be started. Without this flush:
+    /// 1. The disk has no space for another copy of the state.
+    /// 2. The log grows until the disk is full.
+    /// 3. Deleting data does not help, because the log still cannot be compacted.
+    ///
+    /// The compaction after the flush makes the old fallback useless. A replica that still has a usable fallback therefore flushes only
+    /// when the disk is almost full.
+    fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
+        let account = &turn.peer_budget.account;
+        // `account` tracks the disk's free space. Each priority of work has a `floor`: the space that such work must leave free. The
+        // usual floors are 576 MiB for spare files and 320 MiB for client writes (`Puts`). The disk then counts as almost full when
+        // client writes have less than the difference, 256 MiB, left.
+        let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
+        let is_disk_almost_full = || !account.fits(Priority::Puts, margin);
+        if turn.is_state_persistent && (self.lacks_fallback() || is_disk_almost_full()) {
+            self.start_flush(turn, self.oldest_useful_snapshot_index());
+        }
+    }
+
+    /// Counts bytes that were submitted to the apply stage, and starts a save if one is now due.
+    pub(in crate::shard) fn on_bytes_submitted(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
+        self.snapshots.bytes_since_save += bytes as u64;
+        self.maybe_save(turn);
+    }
+
+    /// Whether the log should be compacted: on request, because it is long, or to get rid of an unreadable entry.
+    fn is_compaction_due(&self, turn: &Turn<P, R>) -> bool {
+        let submitted_index = self.raft.log().applying();
+        let durable_index = self.snapshots.durable_index();
+        let bytes_since_save = self.snapshots.bytes_since_save;
+        let entries_since_save = submitted_index.0.saturating_sub(durable_index.0);
+        let is_log_long = entries_since_save >= turn.config.snapshot_entries
+            || bytes_since_save >= turn.config.snapshot_bytes;
+        // A snapshot writes the whole state, so a larger state waits for a longer log. A flush never waits for that.
+        let is_worth_cost = || {
+            self.saves_by_flush(turn)
+                || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
+        };
+        // The last entry that cannot be read from disk, or zero.
+        let unreadable = self.raft.log().unreadable();
+        // A save helps only if no earlier save covers that entry, and a new one would.
+        let would_cover_unreadable = durable_index < unreadable && unreadable <= submitted_index;
+        self.snapshots.requested_log_length.is_some()
+            || (is_log_long && is_worth_cost())
+            || would_cover_unreadable
+    }
+
+    /// Whether another voter stores the data too. A replica without such a peer always creates snapshot files, because they are
+    /// the only way to repair its state.
+    pub(in crate::shard) fn has_other_data_voter(&self) -> bool {
+        let configuration = self.raft.configuration();
+        // The halves are the two voter sets of a joint configuration. `may_lead` is true for each voter except a witness.
+        let mut others = configuration.halves().into_iter().flatten();
+        others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
+    }
+
+    /// Whether the state needs no snapshot file: it survives a restart, and a peer can replace it.
+    pub(in crate::shard) fn saves_by_flush(&self, turn: &Turn<P, R>) -> bool {
+        turn.is_state_persistent && self.has_other_data_voter()
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// Sets the estimate of a group's snapshot size. A log's compaction thresholds grow with that size.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_snapshot_bytes(
+        mut self,
+        estimate: impl Fn(GroupId) -> u64 + Send + Sync + 'static,
+    ) -> Self {
+        self.turn.estimate_snapshot_bytes = Box::new(estimate);
+        self
+    }
+}

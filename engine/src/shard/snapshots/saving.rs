@@ -1,0 +1,158 @@
+//! Starts a **save**, which makes a replica's state durable. It is either a **snapshot**, which writes a file, or a **flush** of a state
+//! machine that persists its own state. A replica runs one save at a time.
+//!
+//! - The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//!
+//! A snapshot must have the membership as of its last entry. The replica's Raft logic (the **core**) can apply a membership change before
+//! the state machine has reached that entry, and no save starts in between.
+
+use crate::raft::effects::Snapshot;
+use crate::shard::replica::Replica;
+use crate::shard::turn::Turn;
+use crate::shard::{ApplyTask, Shard};
+use crate::snapshot::SnapshotTask;
+use crate::types::{GroupId, Index};
+
+impl<P, R> Replica<P, R> {
+    /// Returns the index up to which the state can be saved now. Returns `None` while a save is running or paused, the replica
+    /// has no state, or a membership change is pending.
+    pub(super) fn savable_index(&self, turn: &Turn<P, R>) -> Option<Index> {
+        let can_start = !self.snapshots.is_save_running && !self.snapshots.is_paused(turn.ticks);
+        let has_state = !self.is_witness && !self.awaits_state();
+        let has_current_membership = self.has_applied_current_membership();
+        (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
+    }
+
+    /// Whether the core and the state machine have reached the same membership.
+    pub(in crate::shard) fn has_applied_current_membership(&self) -> bool {
+        // `transitions` tracks the membership changes in progress, and the apply tasks that are held back for such a change.
+        !self.has_transition(|transitions| {
+            transitions.held_apply_tasks.is_some() || transitions.is_reconfiguring()
+        })
+    }
+
+    /// Starts a snapshot of all entries that were submitted to the apply stage. Does nothing if the newest snapshot covers them,
+    /// or if none can start now.
+    fn start_snapshot(&mut self, turn: &mut Turn<P, R>) {
+        let Some(index) = self.savable_index(turn) else {
+            return;
+        };
+        let is_new = index > self.snapshots.index();
+        let Some(term) = self.raft.log().term(index).filter(|_| is_new) else {
+            return;
+        };
+        // A state that still replays the log can be older than the stored membership. Such a state must not be saved. Otherwise:
+        // 1. The snapshot has a membership from after its last entry.
+        // 2. A peer installs it, and then votes and campaigns under a change that its log lacks.
+        if index < self.raft.membership().index {
+            return;
+        }
+        self.snapshots.is_save_running = true;
+        self.snapshots.was_last_save_flush = false;
+        self.snapshots.bytes_since_save = 0;
+        let membership = self.raft.membership().clone();
+        let snapshot = Snapshot {
+            index,
+            term,
+            membership: Box::new(membership),
+        };
+        turn.out.apply.push(ApplyTask::Save(self.group, snapshot));
+    }
+
+    /// Starts a snapshot for which disk space is reserved. Releases that space if the snapshot does not start.
+    pub(super) fn start_reserved_snapshot(&mut self, turn: &mut Turn<P, R>) {
+        self.start_snapshot(turn);
+        if !self.snapshots.is_save_running {
+            self.reservation.on_save_ended();
+        }
+    }
+
+    /// Starts a snapshot at an operator's request. If the newest file is up to date, the operator gets that file instead of a new one.
+    /// The newest file is therefore marked as used, which postpones its deletion.
+    pub(in crate::shard) fn snapshot_on_request(&mut self, turn: &mut Turn<P, R>) {
+        self.retention.on_file_used(self.snapshots.index());
+        self.start_snapshot(turn);
+    }
+
+    /// Replaces a queued snapshot with one of the current state, and returns whether that one has started.
+    ///
+    /// A snapshot waits in a queue until a thread is free to write it, and the state may advance meanwhile. `on_begin_snapshot` lists
+    /// the steps.
+    fn restart_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
+        self.snapshots.is_save_running = false; // otherwise `start_snapshot` would do nothing
+        self.start_snapshot(turn);
+        let has_started = self.snapshots.is_save_running;
+        self.snapshots.is_save_running = true; // the save ends only with the thread's report, even if nothing has started
+        has_started
+    }
+
+    /// Starts a flush of all entries that were submitted to the apply stage, unless no save can start now. The snapshot files before
+    /// `keep_files_from` are no longer offered to peers, and are deleted after the flush.
+    pub(in crate::shard) fn start_flush(&mut self, turn: &mut Turn<P, R>, keep_files_from: Index) {
+        if let Some(index) = self.savable_index(turn) {
+            self.snapshots.bytes_since_save = 0;
+            self.submit_flush(turn, index, keep_files_from);
+        }
+    }
+
+    /// Deletes the snapshot files that are obsolete after a restore: those up to the restored snapshot's index, `restored`.
+    ///
+    /// A flush task does the deletion. The restored state is already durable, so the task gets index zero, which means "flush nothing".
+    pub(in crate::shard) fn delete_restored_files(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        restored: Index,
+    ) {
+        if self.savable_index(turn).is_some() {
+            self.snapshots.flushed_index = self.snapshots.flushed_index.max(restored);
+            self.submit_flush(turn, Index::ZERO, restored.next());
+        }
+    }
+
+    /// Submits the task that flushes the state up to `index`, and then deletes the snapshot files before `keep_files_from`.
+    fn submit_flush(&mut self, turn: &mut Turn<P, R>, index: Index, keep_files_from: Index) {
+        let snapshots = &mut self.snapshots;
+        snapshots.is_save_running = true;
+        snapshots.was_last_save_flush = true;
+        snapshots.keep_files_from = keep_files_from;
+        // Clear a peer's request that is already satisfied. Otherwise, dropping `newest` below would trigger a needless new snapshot.
+        if snapshots.min_index_for_peer <= snapshots.index() {
+            snapshots.min_index_for_peer = Index::ZERO;
+        }
+        snapshots
+            .newest
+            .take_if(|newest| newest.index < keep_files_from);
+        // The variant `Keep` means: flush the state, and keep only the files from `keep_files_from` on.
+        let task = ApplyTask::Keep(self.group, index, keep_files_from);
+        turn.out.apply.push(task);
+    }
+
+    /// Returns the lowest index at which a snapshot is useful. A snapshot is useful only if the log has all entries after it, so the
+    /// result is the last compacted index. If a `shorten_log` request is pending, the result is the index up to which it will compact.
+    pub(super) fn oldest_useful_snapshot_index(&self) -> Index {
+        let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
+        // Without a request, `requested_end` is zero and has no effect.
+        let requested_end = Index(retained_entries.map_or(0, |retained_entries| {
+            log.applying().0.saturating_sub(retained_entries)
+        }));
+        let allowed_end = requested_end.min(self.compaction_limit_for_peers());
+        let last_compacted = log.first().prev();
+        last_compacted.max(allowed_end)
+    }
+}
+
+impl<P, R> Shard<P, R> {
+    /// Handles a snapshot thread's request for a group's current state. The request is step 2 in the writing of a snapshot:
+    /// 1. `start_snapshot` queues the snapshot for the threads that write snapshot files.
+    /// 2. One of those threads becomes free, and asks for the current state.
+    /// 3. The thread gets a snapshot of the current state, or the task `Postpone` if none can start now.
+    /// 4. The thread reports its outcome, which ends the save.
+    pub(in crate::shard) fn on_begin_snapshot(&mut self, group: GroupId) {
+        let turn = &mut self.turn;
+        let replica = self.groups.get_mut(&group);
+        if !replica.is_some_and(|replica| replica.restart_snapshot(turn)) {
+            let postpone = SnapshotTask::Postpone(group);
+            turn.out.snapshot_tasks.push(postpone);
+        }
+    }
+}
