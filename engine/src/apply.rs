@@ -25,6 +25,7 @@ use rustc_hash::FxHashMap;
 pub(crate) use self::state::ApplyState;
 // `Place` is the public name of the same type.
 pub use self::state::ApplyState as Place;
+use self::state::WaitingProposal;
 use crate::block::Entry;
 use crate::error::ProposeError;
 use crate::mailbox::IDLE_ITEMS;
@@ -155,7 +156,12 @@ impl<M: StateMachine, P> Applier<M, P> {
                         continue;
                     }
                     let apply_state = self.apply_states.entry(group).or_default();
-                    apply_state.add_waiter((index, term, waiter), &mut round.completions);
+                    let proposal = WaitingProposal {
+                        index,
+                        term,
+                        waiter,
+                    };
+                    apply_state.add_waiter(proposal, &mut round.completions);
                 }
                 // `Detach` and `Attach` carry a group's apply state from one shard to another.
                 ApplyTask::Detach(group) => {

@@ -1,7 +1,9 @@
 //! A shard: the single-threaded event loop that drives some of a node's Raft groups.
 //!
 //! One iteration of the loop is a **turn**. [`Shard::turn`] takes all inputs since the previous turn, and passes them to each
-//! replica's **core**, which is its Raft logic ([`Group`]). It returns the resulting work, in order: write, send, apply, respond.
+//! replica's **core**, which is its Raft logic ([`crate::raft::Group`]). It returns the resulting work, in order: write, send, apply,
+//! respond.
+//!
 //! The caller does that work, so a shard never reads a clock, blocks, or uses a file or a socket. Even log entries that are not in
 //! memory are read by another thread ([`Fetch`]). A test can therefore run a shard without any threads.
 //!

@@ -243,11 +243,12 @@ impl Account {
     /// Whether the caller should delete its spare files, such as unused log segments. It should if free space is low, or if a
     /// claim was refused since its previous call.
     ///
-    /// `refusals` is a counter that the caller keeps between calls. Each call sets it to the account's count of refused claims.
-    pub fn should_free_space(&self, refusals: &mut u64) -> bool {
-        let current_refusals = self.ledger.lock().refusals;
-        let previous_refusals = std::mem::replace(refusals, current_refusals);
-        previous_refusals != current_refusals || !self.admits(Priority::Spare)
+    /// `refusals_seen` is a counter that the caller keeps between calls. Each call sets it to the account's count of refused claims.
+    pub fn should_free_space(&self, refusals_seen: &mut u64) -> bool {
+        let refusals = self.ledger.lock().refusals;
+        let has_new_refusals = refusals != *refusals_seen;
+        *refusals_seen = refusals;
+        has_new_refusals || !self.admits(Priority::Spare)
     }
 }
 

@@ -165,11 +165,11 @@ pub fn load<M: StateMachine>(
             last: last_log_index,
         });
     }
-    let mut usable = usable(stored, store);
+    let mut snapshots = retain_matching_snapshots(stored, store);
     let mut recovered = None;
     // The state is ready if it is intact, and the log continues from it. Otherwise the snapshots are tried, newest first.
     let mut is_state_ready = !is_damaged && compacted_index <= applied;
-    while !is_state_ready && let Some(newest) = usable.last() {
+    while !is_state_ready && let Some(newest) = snapshots.last() {
         let outcome = restore(machine, store, group, newest);
         // `Some(false)` means that the file is unusable, and `None` that the state machine has failed for this group.
         let is_restored =
@@ -179,30 +179,39 @@ pub fn load<M: StateMachine>(
             applied = newest.index;
             recovered = Some(newest.index);
         } else {
-            usable.pop();
+            snapshots.pop();
         }
     }
     if is_damaged && !is_state_ready && compacted_index == Index::ZERO {
         // The log has all entries, so the state can be rebuilt from an empty one.
         tolerate_group_error(group, "it cannot be deleted", machine.remove(group))?;
     }
-    // The newest snapshot at or below the applied index supplies the membership, if the description has an older one.
-    let covered = usable.iter().rev().find(|s| s.index <= applied);
+    let is_renewed = adopt_newer_membership(&mut description, &snapshots, applied);
+    Ok(Loaded {
+        description,
+        applied,
+        newest: snapshots.pop(),
+        recovered,
+        is_renewed,
+    })
+}
+
+/// Copies the membership of the newest snapshot at or below `applied` into `description`, if the description has an older one. Returns
+/// whether it did. The shard must then write the description to the log.
+fn adopt_newer_membership(
+    description: &mut Description,
+    snapshots: &[Snapshot],
+    applied: Index,
+) -> bool {
+    let newest_applied = snapshots.iter().rfind(|snapshot| snapshot.index <= applied);
     let described_index = description.membership.index;
-    let newer = covered.filter(|snapshot| snapshot.membership.index > described_index);
+    let newer = newest_applied.filter(|snapshot| snapshot.membership.index > described_index);
     if let Some(Snapshot { membership, .. }) = newer {
         description
             .membership
             .replace_keeping_history(*membership.clone());
     }
-    let is_renewed = newer.is_some(); // tells the shard to write the adopted membership to the log
-    Ok(Loaded {
-        description,
-        applied,
-        newest: usable.pop(),
-        recovered,
-        is_renewed,
-    })
+    newer.is_some()
 }
 
 /// Finishes deleting the state and snapshots of a group that this node has left, in case a crash interrupted the deletion.
@@ -248,7 +257,7 @@ fn tolerate_group_error<T, E: std::error::Error>(
 }
 
 /// Returns the snapshots whose index and term match the log, in ascending index order, and deletes the others.
-fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
+fn retain_matching_snapshots(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
     let group = stored.group;
     let (compacted_index, compacted_term) = stored.compacted;
     // The log knows the term of each stored entry, and of the last compacted one.
@@ -260,7 +269,7 @@ fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
         let entry_term = run.map(|&(_, _, term)| term);
         entry_term.or((index == compacted_index).then_some(compacted_term))
     };
-    let (usable, mismatched): (Vec<_>, Vec<_>) = store
+    let (matching, mismatched): (Vec<_>, Vec<_>) = store
         .of(group)
         .into_iter()
         .partition(|snapshot| term(snapshot.index) == Some(snapshot.term));
@@ -269,5 +278,5 @@ fn usable(stored: &StoredGroup, store: &dyn SnapshotStore) -> Vec<Snapshot> {
             tracing::warn!(%group, %index, %error, "a snapshot that the log does not know stays");
         }
     }
-    usable
+    matching
 }

@@ -16,8 +16,22 @@ use crate::types::{Index, Term};
 pub struct ApplyState<P> {
     /// The last entry that the state machine has applied since the node started.
     pub(super) applied: (Index, Term),
-    /// The proposals that wait for their entries to be applied, in index order. Each has the index and term of its entry.
-    pub(super) waiting: SmallQueue<(Index, Term, P)>,
+    /// The proposals that wait for their entries to be applied, in index order.
+    pub(super) waiting: SmallQueue<WaitingProposal<P>>,
+}
+
+/// A proposal that waits for the entry with this index and term.
+#[derive(Debug)]
+pub(super) struct WaitingProposal<P> {
+    pub index: Index,
+    pub term: Term,
+    pub waiter: P,
+}
+
+impl<P> WaitingProposal<P> {
+    fn fail<O>(self, error: ProposeError) -> Completion<P, O> {
+        (self.waiter, Err(error))
+    }
 }
 
 impl<P> Default for ApplyState<P> {
@@ -32,13 +46,13 @@ impl<P> Default for ApplyState<P> {
 impl<P> ApplyState<P> {
     /// Returns the waiting proposals.
     pub(crate) fn into_waiters(self) -> impl Iterator<Item = P> {
-        self.waiting.into_iter().map(|(_, _, waiter)| waiter)
+        self.waiting.into_iter().map(|proposal| proposal.waiter)
     }
 
     /// Fails all waiting proposals with an unknown outcome, because this replica will not apply their entries.
     pub(super) fn abandon<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
         let waiting = std::mem::take(&mut self.waiting).into_iter();
-        completions.extend(waiting.map(|(_, _, waiter)| (waiter, Err(ProposeError::Unknown))));
+        completions.extend(waiting.map(|proposal| proposal.fail(ProposeError::Unknown)));
     }
 
     /// Advances to the last entry of an installed snapshot. The proposals that the snapshot covers fail with an unknown
@@ -50,19 +64,22 @@ impl<P> ApplyState<P> {
     ) {
         self.applied = end;
         let (snapshot_index, _) = end;
-        while self
-            .waiting
-            .front()
-            .is_some_and(|(index, ..)| *index <= snapshot_index)
-        {
-            // `w` is the proposal's index, term and waiter.
-            let covered = self.waiting.pop_front().into_iter();
-            completions.extend(covered.map(|w| (w.2, Err(ProposeError::Unknown))));
+        while let Some(covered) = self.pop_waiting_up_to(snapshot_index) {
+            completions.push(covered.fail(ProposeError::Unknown));
         }
         self.fail_older_terms(completions);
     }
 
-    /// Registers a proposal that waits for the entry with this index and term.
+    /// Takes the first waiting proposal, if its index is at most `last_index`.
+    fn pop_waiting_up_to(&mut self, last_index: Index) -> Option<WaitingProposal<P>> {
+        if self.waiting.front()?.index <= last_index {
+            self.waiting.pop_front()
+        } else {
+            None
+        }
+    }
+
+    /// Registers a proposal that waits for its entry.
     ///
     /// A proposal that can never get its output must fail now, because in an idle group it would wait forever. There are two cases:
     ///
@@ -74,27 +91,24 @@ impl<P> ApplyState<P> {
     /// their entries. Their outcome is `Unknown`, not `Replaced`: a later leader could still commit those entries from another replica.
     pub(super) fn add_waiter<O>(
         &mut self,
-        (index, term, waiter): (Index, Term, P),
+        proposal: WaitingProposal<P>,
         completions: &mut Vec<Completion<P, O>>,
     ) {
-        let (last, last_term) = self.applied;
-        if index <= last {
-            completions.push((waiter, Err(ProposeError::Unknown)));
-        } else if term < last_term {
-            completions.push((waiter, Err(ProposeError::Replaced)));
+        let (applied_index, applied_term) = self.applied;
+        if proposal.index <= applied_index {
+            completions.push(proposal.fail(ProposeError::Unknown));
+        } else if proposal.term < applied_term {
+            completions.push(proposal.fail(ProposeError::Replaced));
         } else {
             while self
                 .waiting
                 .back()
-                .is_some_and(|(waiting_index, ..)| *waiting_index >= index)
+                .is_some_and(|last| last.index >= proposal.index)
+                && let Some(displaced) = self.waiting.pop_back()
             {
-                completions.extend(
-                    self.waiting
-                        .pop_back()
-                        .map(|(_, _, displaced)| (displaced, Err(ProposeError::Unknown))),
-                );
+                completions.push(displaced.fail(ProposeError::Unknown));
             }
-            self.waiting.push_back((index, term, waiter));
+            self.waiting.push_back(proposal);
         }
     }
 
@@ -109,14 +123,12 @@ impl<P> ApplyState<P> {
         let (_, previous_term) = std::mem::replace(&mut self.applied, (entry.index, entry.term));
         // At most one proposal waits at each index, so the output is taken at most once.
         let mut output = Some(output);
-        while self
-            .waiting
-            .front()
-            .is_some_and(|(index, ..)| *index <= entry.index)
+        while let Some(WaitingProposal {
+            index,
+            term,
+            waiter,
+        }) = self.pop_waiting_up_to(entry.index)
         {
-            let Some((index, term, waiter)) = self.waiting.pop_front() else {
-                break;
-            };
             let result = if index < entry.index {
                 Err(ProposeError::Unknown) // its entry was truncated, and the entry at its index was skipped
             } else if term == entry.term {
@@ -135,15 +147,14 @@ impl<P> ApplyState<P> {
     /// Fails the waiting proposals whose term is older than that of the last applied entry. They can never commit, because
     /// the terms in a log never decrease (Raft §5.4.3). In an idle group, no later entry would resolve them.
     fn fail_older_terms<O>(&mut self, completions: &mut Vec<Completion<P, O>>) {
-        let (_, last_term) = self.applied;
-        if self.waiting.iter().any(|(_, term, _)| *term < last_term) {
-            let (stale, current): (SmallQueue<_>, _) = std::mem::take(&mut self.waiting)
-                .into_iter()
-                .partition(|(_, term, _)| *term < last_term);
+        let (_, applied_term) = self.applied;
+        let is_stale = |proposal: &WaitingProposal<P>| proposal.term < applied_term;
+        if self.waiting.iter().any(is_stale) {
+            let waiting = std::mem::take(&mut self.waiting).into_iter();
+            let (stale, current): (SmallQueue<_>, _) = waiting.partition(is_stale);
             self.waiting = current;
-            let replaced = stale.into_iter();
-            completions
-                .extend(replaced.map(|(_, _, waiter)| (waiter, Err(ProposeError::Replaced))));
+            let stale = stale.into_iter();
+            completions.extend(stale.map(|proposal| proposal.fail(ProposeError::Replaced)));
         }
     }
 }

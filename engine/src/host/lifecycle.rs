@@ -18,14 +18,14 @@ use super::shard_map::ShardMap;
 use super::snapshots::SnapshotQueues;
 use super::threads::Thread;
 use super::turns::ShardRunner;
-use super::{Host, Inner, Parts};
+use super::{Host, Inner, Parts, Proposal, Read};
 use crate::budget::Budget;
 use crate::config::Config;
 use crate::error::StartError;
 use crate::leading::Leading;
 use crate::mailbox::Mailbox;
 use crate::metrics::Metrics;
-use crate::shard::{PeerBudget, RejoinPolicy};
+use crate::shard::{PeerBudget, RejoinPolicy, Shard};
 use crate::start::Start;
 use crate::state_machine::StateMachine;
 use crate::task_queue::TaskQueue;
@@ -49,8 +49,88 @@ impl<M: StateMachine> Host<M> {
     ) -> Result<Self, StartError> {
         config.validate()?;
         let seed = config.seed.unwrap_or_else(rand::random);
+        let inner = Arc::new(Inner::new(config, parts));
+        let start = Start {
+            config: &inner.config,
+            log: &inner.parts.log,
+            machine: &inner.parts.machine,
+            snapshots: &*inner.parts.snapshots,
+        };
+        let mut shards =
+            start.new_shards(seed, rejoin_policy, &inner.peer_budget, &inner.supervision);
+        start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
+        // The observer receives the callbacks of the log and of the transport.
+        let observer = Arc::new(Observer {
+            host: Arc::downgrade(&inner),
+        });
+        inner.parts.log.set_observer(observer.clone());
+        let host = Self {
+            inner,
+            threads: Mutex::default(),
+        };
+        host.spawn_threads(shards)?;
+        host.inner.parts.transport.set_observer(observer);
+        Ok(host)
+    }
+
+    /// Spawns two threads for each shard, and then the threads that serve all shards.
+    fn spawn_threads(&self, shards: Vec<Shard<Proposal<M>, Read>>) -> Result<(), StartError> {
+        for (shard_id, shard) in shards.into_iter().enumerate() {
+            self.spawn(Thread::Shard(shard_id), move |inner| {
+                inner.run_shard(shard_id, shard);
+            })?;
+            self.spawn(Thread::Applier(shard_id), move |inner| {
+                inner.run_applier(shard_id);
+            })?;
+        }
+        for index in 0..self.inner.config.snapshot_threads {
+            self.spawn(Thread::Snapshots(index), |inner| inner.run_snapshots())?;
+        }
+        // Snapshots below `small_snapshot_bytes` get threads of their own. With a limit of 0, no snapshot counts as small.
+        if self.inner.parts.machine.small_snapshot_bytes() > 0 {
+            self.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
+        }
+        for index in 0..self.inner.config.reader_threads {
+            self.spawn(Thread::Reader(index), |inner| inner.run_reader())?;
+        }
+        self.spawn(Thread::Timer, |inner| inner.run_timer())?;
+        Ok(())
+    }
+
+    /// Stops all groups and threads, and flushes the state machine. Blocks, and may be called again. The log stays open: the
+    /// code that opened it must close it.
+    pub fn shut_down(&self) -> Result<(), M::Error> {
+        self.inner.stopping.store(true, Ordering::Release);
+        self.inner.parts.transport.shut_down();
+        for mailbox in &self.inner.mailboxes {
+            mailbox.close();
+        }
+        self.inner.snapshot_queues.close();
+        self.inner.fetches.close();
+        for thread in self.threads.lock().drain(..) {
+            thread.thread().unpark(); // the timer thread sleeps by parking
+            if thread.join().is_err() {
+                tracing::error!("a thread of the host panicked");
+            }
+        }
+        self.inner.parts.machine.flush_before_stop()
+    }
+}
+
+impl<M: StateMachine> Drop for Host<M> {
+    fn drop(&mut self) {
+        if !self.inner.stopping.load(Ordering::Acquire)
+            && let Err(error) = self.shut_down()
+        {
+            tracing::error!(%error, "the state machine could not be flushed");
+        }
+    }
+}
+
+impl<M: StateMachine> Inner<M> {
+    fn new(config: Config, parts: Parts<M>) -> Self {
         let shard_count = config.shards as usize;
-        let inner = Arc::new(Inner {
+        Self {
             started_at: Instant::now(),
             mailboxes: (0..shard_count).map(|_| Mailbox::default()).collect(),
             runners: (0..shard_count).map(|_| ShardRunner::new()).collect(),
@@ -85,74 +165,6 @@ impl<M: StateMachine> Host<M> {
             stopping: AtomicBool::new(false),
             config,
             parts,
-        });
-        let start = Start {
-            config: &inner.config,
-            log: &inner.parts.log,
-            machine: &inner.parts.machine,
-            snapshots: &*inner.parts.snapshots,
-        };
-        let mut shards =
-            start.new_shards(seed, rejoin_policy, &inner.peer_budget, &inner.supervision);
-        start.restore_groups(&mut shards, |group| inner.shard_of(group))?;
-        // The observer receives the callbacks of the log and of the transport.
-        let observer = Arc::new(Observer {
-            host: Arc::downgrade(&inner),
-        });
-        inner.parts.log.set_observer(observer.clone());
-        let host = Self {
-            inner,
-            threads: Mutex::default(),
-        };
-        for (shard_id, shard) in shards.into_iter().enumerate() {
-            host.spawn(Thread::Shard(shard_id), move |inner| {
-                inner.run_shard(shard_id, shard);
-            })?;
-            host.spawn(Thread::Applier(shard_id), move |inner| {
-                inner.run_applier(shard_id);
-            })?;
-        }
-        for index in 0..host.inner.config.snapshot_threads {
-            host.spawn(Thread::Snapshots(index), |inner| inner.run_snapshots())?;
-        }
-        // Snapshots below `small_snapshot_bytes` get threads of their own. With a limit of 0, no snapshot counts as small.
-        if host.inner.parts.machine.small_snapshot_bytes() > 0 {
-            host.spawn(Thread::SmallSnapshots, |inner| inner.run_small_snapshots())?;
-        }
-        for index in 0..host.inner.config.reader_threads {
-            host.spawn(Thread::Reader(index), |inner| inner.run_reader())?;
-        }
-        host.spawn(Thread::Timer, |inner| inner.run_timer())?;
-        host.inner.parts.transport.set_observer(observer);
-        Ok(host)
-    }
-
-    /// Stops all groups and threads, and flushes the state machine. Blocks, and may be called again. The log stays open: the
-    /// code that opened it must close it.
-    pub fn shut_down(&self) -> Result<(), M::Error> {
-        self.inner.stopping.store(true, Ordering::Release);
-        self.inner.parts.transport.shut_down();
-        for mailbox in &self.inner.mailboxes {
-            mailbox.close();
-        }
-        self.inner.snapshot_queues.close();
-        self.inner.fetches.close();
-        for thread in self.threads.lock().drain(..) {
-            thread.thread().unpark(); // the timer thread sleeps by parking
-            if thread.join().is_err() {
-                tracing::error!("a thread of the host panicked");
-            }
-        }
-        self.inner.parts.machine.flush_before_stop()
-    }
-}
-
-impl<M: StateMachine> Drop for Host<M> {
-    fn drop(&mut self) {
-        if !self.inner.stopping.load(Ordering::Acquire)
-            && let Err(error) = self.shut_down()
-        {
-            tracing::error!(%error, "the state machine could not be flushed");
         }
     }
 }

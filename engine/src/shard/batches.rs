@@ -31,7 +31,7 @@ pub(super) struct BatchInFlight {
     pub(super) messages: Vec<Envelope>,
     /// Callbacks of the calls to bootstrap (create) a group that the batch completes.
     pub(super) replies: Vec<BootstrapReply>,
-    /// Groups whose new [`Description`] (metadata such as the membership) is in the batch.
+    /// Groups whose new description (metadata such as the membership) is in the batch.
     pub(super) descriptions: Vec<GroupId>,
     /// Snapshots that the state machine may restore once the batch is durable.
     pub(super) installs: Vec<(GroupId, Snapshot)>,

@@ -36,20 +36,7 @@ impl<P, R> Replica<P, R> {
         refusal: Option<JoinRefusal>,
     ) {
         if let Some(reason) = refusal {
-            let callers = self.transitions().join_callers.drain(..);
-            let responses =
-                callers.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
-            turn.out.answers.extend(responses);
-            let is_automatic_rejoin = self.raft.rejoins_as().is_some();
-            if is_automatic_rejoin {
-                self.on_rejoin_refused(turn, reason);
-            } else if self.transitions().leave_callers.is_empty() {
-                self.cancel_join_or_leave(turn); // no caller waits any more
-            } else {
-                // Other callers still wait for the node to leave, so the core sends their request next.
-                self.set_desired_membership(turn, Some(DesiredMembership::Leave));
-            }
-            return;
+            return self.on_join_refused(turn, reason);
         }
         let raft = &self.raft;
         let Some(transitions) = &mut self.transitions else {
@@ -77,6 +64,22 @@ impl<P, R> Replica<P, R> {
             .extract_if(.., |(desired_member, _)| raft.is_member_as(desired_member));
         let joined = joined.map(|(_, reply)| AdminResponse::Join(reply, Ok(())));
         turn.out.answers.extend(joined);
+    }
+
+    /// Fails all callers that wait for the join, and decides what the replica requests next.
+    fn on_join_refused(&mut self, turn: &mut Turn<P, R>, reason: JoinRefusal) {
+        let callers = self.transitions().join_callers.drain(..);
+        let responses = callers.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
+        turn.out.answers.extend(responses);
+        let is_automatic_rejoin = self.raft.rejoins_as().is_some();
+        if is_automatic_rejoin {
+            self.on_rejoin_refused(turn, reason);
+        } else if self.transitions().leave_callers.is_empty() {
+            self.cancel_join_or_leave(turn); // no caller waits any more
+        } else {
+            // Other callers still wait for the node to leave, so the core sends their request next.
+            self.set_desired_membership(turn, Some(DesiredMembership::Leave));
+        }
     }
 }
 
@@ -132,19 +135,7 @@ impl<P, R> Shard<P, R> {
         if self.is_being_removed(group) && !has_pending_rejoin() {
             return Err(JoinError::Leaving(group));
         }
-        let joined_replica = self
-            .groups
-            .get(&group)
-            .filter(|replica| !replica.raft.is_joining());
-        let current_member = joined_replica.and_then(|replica| {
-            replica
-                .raft
-                .membership()
-                .members
-                .get(&self.turn.config.node)
-        });
-        // Compare this node's current role, if it has one, with the requested role.
-        match current_member.map(|member| member.role) {
+        match self.current_role(group) {
             Some(role) if role == own_member.role => {} // already a member in this role
             // The node is not a member yet. Free disk space is required only if the replica has yet to be created.
             None if self.turn.log.has_room() || self.groups.contains_key(&group) => {}
@@ -153,6 +144,16 @@ impl<P, R> Shard<P, R> {
             Some(_) => return Err(JoinError::Refused(JoinRefusal::OtherRole)),
         }
         Ok(own_member.clone())
+    }
+
+    /// Returns this node's role in the group, or `None` if it has no replica, is still joining, or is not a member.
+    fn current_role(&self, group: GroupId) -> Option<MemberRole> {
+        let replica = self.groups.get(&group)?;
+        if replica.raft.is_joining() {
+            return None;
+        }
+        let members = &replica.raft.membership().members;
+        Some(members.get(&self.turn.config.node)?.role)
     }
 
     /// Creates a replica that waits for the group's state. `rejoins_as` is the role and address to store for an automatic rejoin.

@@ -135,7 +135,7 @@ impl<P, R> Replica<P, R> {
                 }
             }
         }
-        let was_witness = self.update_witness_flag(); // true only if the replica has just ceased to be a witness
+        let has_ceased_to_be_witness = self.update_witness_flag();
         self.refuse_reads_as_witness(turn);
         // `submitted_index` is the last committed entry that has reached step 1. The core has seen all changes up to that index, so
         // `fail_refused_changes` below can fail those that have not taken effect.
@@ -145,7 +145,7 @@ impl<P, R> Replica<P, R> {
         } else {
             self.write_description(turn);
         }
-        if was_witness {
+        if has_ceased_to_be_witness {
             self.request_state_as_former_witness(turn, last_change_as_witness);
         }
         self.mark_dirty(turn); // the core's output is collected at the end of the turn

@@ -23,7 +23,7 @@
 //!
 //! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
 //! after a disk was replaced. In that case a *rejoin* follows step 4: a new, empty replica is created, and asks to join the group.
-//! It also waits until the module `orphans` has deleted any *orphan snapshots*, which have arrived while the group had no replica here.
+//! The rejoin waits until the module `orphans` has deleted any *orphan snapshots*, which arrived while the group had no replica here.
 
 mod orphans;
 mod outcasts;
@@ -45,8 +45,10 @@ pub(super) struct PendingRemoval {
     pub leave_callers: Vec<LeaveReply>,
     /// The rejoin that follows the deletion, if any.
     rejoin: Option<Rejoin>,
-    /// The contents of the replica's record (step 2): its term and vote, and its last membership.
-    retained: (HardState, Membership),
+    /// The replica's term and vote, for its record (step 2).
+    hard_state: HardState,
+    /// The replica's last membership, for its record.
+    membership: Membership,
     /// Whether the replica was quarantined, which means that its disk may have lost a vote or an entry.
     was_quarantined: bool,
     /// Whether the write of step 2 is durable.
@@ -58,18 +60,14 @@ pub(super) struct PendingRemoval {
 }
 
 impl PendingRemoval {
-    fn membership(&self) -> &Membership {
-        let (_, membership) = &self.retained;
-        membership
-    }
-
     /// Whether the log must keep a record of the replica, because it may have taken part in its group.
     ///
     /// A term or a membership index above zero shows that the replica has taken part. A quarantined replica may have lost both values,
     /// so it always gets a record.
     fn needs_record(&self) -> bool {
-        let (hard_state, membership) = &self.retained;
-        hard_state.term > Term::ZERO || membership.index > Index::ZERO || self.was_quarantined
+        let has_taken_part =
+            self.hard_state.term > Term::ZERO || self.membership.index > Index::ZERO;
+        has_taken_part || self.was_quarantined
     }
 }
 
@@ -78,7 +76,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn membership_before_rejoin(&self, group: GroupId) -> Option<&Membership> {
         match self.removing.get(&group) {
             Some(removing) if removing.has_deletion_failed => None,
-            Some(removing) => removing.rejoin.as_ref().map(|_| removing.membership()),
+            Some(removing) => removing.rejoin.as_ref().map(|_| &removing.membership),
             None => {
                 let orphan_snapshots = self.orphan_snapshots.get(&group)?;
                 Some(&orphan_snapshots.delayed_rejoin.as_ref()?.membership)

@@ -16,11 +16,11 @@ mod reads;
 
 pub(super) use self::proposals::Proposal;
 pub(super) use self::reads::{ReadRequest, WaitingRead};
+use super::Shard;
 use super::membership::AppendedChange;
 use super::replica::Replica;
 use super::turn::Turn;
-use super::{AdminResponse, Shard};
-use crate::error::{ChangeMembershipError, ReadError};
+use crate::error::ReadError;
 use crate::types::Index;
 
 impl<P, R> Replica<P, R> {
@@ -33,8 +33,7 @@ impl<P, R> Replica<P, R> {
             && let Some(entry) = (transitions.proposed_changes.first_entry())
                 .filter(|entry| entry.get().requested_at <= cutoff_tick)
         {
-            let unknown = Err(ChangeMembershipError::Unknown);
-            turn.respond(AdminResponse::Membership(entry.remove().reply, unknown));
+            turn.respond(entry.remove().into_response());
         }
         let no_index_limit = Index(u64::MAX);
         let appended = self.take_changes(no_index_limit, |appended| {

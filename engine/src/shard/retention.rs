@@ -4,8 +4,8 @@
 //! and deletes what is no longer needed. `Shard::maybe_sweep` is the entry point. A sweep does not wake idle groups.
 //!
 //! - The module `backlog` compacts the **backlog**: the log entries that are kept only for peers.
-//! - The module `files` deletes snapshot files. The disk space of a new file is a **loan** from the node's [account of free disk
-//!   space](crate::space).
+//! - The module `files` deletes snapshot files. The disk space of a new file is a **loan** from the node's
+//!   [account of free disk space](crate::space).
 
 mod backlog;
 mod files;

@@ -115,37 +115,10 @@ impl SnapshotTask {
     ) -> Result<SnapshotDone, M::Error> {
         match self {
             Self::Save(group, snapshot, mut view) => {
-                let index = snapshot.index;
-                match store.save(group, &snapshot, &mut *view) {
-                    Ok(()) => {}
-                    // The view reports a corrupt state as `InvalidData`.
-                    Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                        let error = GroupError::Damaged(error.to_string());
-                        return Ok(SnapshotDone::Unsound(error));
-                    }
-                    Err(error) => {
-                        tracing::warn!(%group, %index, %error, "a snapshot could not be written; retrying later");
-                        return Ok(SnapshotDone::NotSaved);
-                    }
-                }
-                // The log is compacted next. The state is flushed first, so that a restart does not need to restore the file.
-                // `flush_group` returns false if it cannot flush at the moment. That does no harm, because the file is durable.
-                machine.flush_group(group)?;
-                let removed = remove_older(store, group, snapshot.index);
-                Ok(SnapshotDone::Saved { snapshot, removed })
+                save(machine, store, group, snapshot, &mut *view)
             }
             Self::Keep(group, index, keep_snapshots_from) => {
-                // The log will be compacted up to `index`, so the state must really have reached it. That is checked twice:
-                // - Before the flush, because the state machine may have accepted entries without applying them yet.
-                // - After the flush, because the group's state may fail during it.
-                let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
-                let was_applied = is_applied();
-                let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
-                if !is_flushed || !was_applied || !is_applied() {
-                    return Ok(SnapshotDone::NotSaved);
-                }
-                let removed = remove_older(store, group, keep_snapshots_from);
-                Ok(SnapshotDone::Kept { index, removed })
+                flush(machine, store, group, index, keep_snapshots_from)
             }
             Self::Restore(group, snapshot) => match restore(machine, store, group, &snapshot) {
                 Ok(true) => {
@@ -170,17 +143,72 @@ impl SnapshotTask {
                 }
                 Err(StateError::Machine(error)) => Err(error),
             },
-            Self::Verify(group, index) => Ok(match store.verify(group, index) {
-                Ok(()) => SnapshotDone::Verified,
-                Err(error @ (SnapshotError::NotFound { .. } | SnapshotError::Damaged { .. })) => {
-                    tracing::error!(%group, %index, %error, "a snapshot cannot be sent");
-                    SnapshotDone::Unusable(index)
-                }
-                Err(error) => {
-                    tracing::warn!(%group, %index, %error, "a snapshot cannot be checked");
-                    SnapshotDone::Verified // an I/O error does not show that the file is corrupt
-                }
-            }),
+            Self::Verify(group, index) => Ok(verify(store, group, index)),
+        }
+    }
+}
+
+/// Runs [`SnapshotTask::Save`].
+fn save<M: StateMachine>(
+    machine: &M,
+    store: &dyn SnapshotStore,
+    group: GroupId,
+    snapshot: Snapshot,
+    view: &mut dyn SnapshotView,
+) -> Result<SnapshotDone, M::Error> {
+    let index = snapshot.index;
+    match store.save(group, &snapshot, view) {
+        Ok(()) => {}
+        // The view reports a corrupt state as `InvalidData`.
+        Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {
+            let error = GroupError::Damaged(error.to_string());
+            return Ok(SnapshotDone::Unsound(error));
+        }
+        Err(error) => {
+            tracing::warn!(%group, %index, %error, "a snapshot could not be written; retrying later");
+            return Ok(SnapshotDone::NotSaved);
+        }
+    }
+    // The log is compacted next. The state is flushed first, so that a restart does not need to restore the file.
+    // `flush_group` returns false if it cannot flush at the moment. That does no harm, because the file is durable.
+    machine.flush_group(group)?;
+    let removed = remove_older(store, group, snapshot.index);
+    Ok(SnapshotDone::Saved { snapshot, removed })
+}
+
+/// Runs [`SnapshotTask::Keep`].
+fn flush<M: StateMachine>(
+    machine: &M,
+    store: &dyn SnapshotStore,
+    group: GroupId,
+    index: Index,
+    keep_snapshots_from: Index,
+) -> Result<SnapshotDone, M::Error> {
+    // The log will be compacted up to `index`, so the state must really have reached it. That is checked twice:
+    // - Before the flush, because the state machine may have accepted entries without applying them yet.
+    // - After the flush, because the group's state may fail during it.
+    let is_applied = || machine.applied(group).is_ok_and(|applied| index <= applied);
+    let was_applied = is_applied();
+    let is_flushed = index == Index::ZERO || machine.flush_group(group)?;
+    let is_durable = is_flushed && was_applied && is_applied();
+    if !is_durable {
+        return Ok(SnapshotDone::NotSaved);
+    }
+    let removed = remove_older(store, group, keep_snapshots_from);
+    Ok(SnapshotDone::Kept { index, removed })
+}
+
+/// Runs [`SnapshotTask::Verify`].
+fn verify(store: &dyn SnapshotStore, group: GroupId, index: Index) -> SnapshotDone {
+    match store.verify(group, index) {
+        Ok(()) => SnapshotDone::Verified,
+        Err(error @ (SnapshotError::NotFound { .. } | SnapshotError::Damaged { .. })) => {
+            tracing::error!(%group, %index, %error, "a snapshot cannot be sent");
+            SnapshotDone::Unusable(index)
+        }
+        Err(error) => {
+            tracing::warn!(%group, %index, %error, "a snapshot cannot be checked");
+            SnapshotDone::Verified // an I/O error does not show that the file is corrupt
         }
     }
 }

@@ -45,7 +45,10 @@ fn floors_follow_a_small_volume_and_are_fixed_on_a_large_one() {
             Priority::Entries,
             Priority::Control,
         ];
-        assert_eq!(priorities.map(|it| account.floor(it) / MIB), floors);
+        assert_eq!(
+            priorities.map(|priority| account.floor(priority) / MIB),
+            floors
+        );
     }
 }
 

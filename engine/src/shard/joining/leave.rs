@@ -35,9 +35,10 @@ impl<P, R> Shard<P, R> {
             Ok(()) // the node has left: the log has deleted the replica, and only the clean-up of its files has failed
         } else if let Some(replica) = self.groups.get_mut(&group) {
             return replica.on_leave(turn, reply);
+        } else if self.left_groups.contains_key(&group) {
+            Ok(())
         } else {
-            let has_left = self.left_groups.contains_key(&group);
-            has_left.then_some(()).ok_or(LeaveError::NotAMember(group))
+            Err(LeaveError::NotAMember(group))
         };
         turn.respond(AdminResponse::Leave(reply, result));
     }
@@ -80,9 +81,9 @@ impl<P, R> Replica<P, R> {
         let membership = self.raft.membership();
         let own_id = self.raft.node();
         let mut others = membership.members.iter().filter(|(id, _)| **id != own_id);
-        let is_alone = others.clone().next().is_none();
+        let has_other_member = others.clone().next().is_some();
         let has_other_voter = others.any(|(_, member)| member.role == MemberRole::Voter);
-        (!is_alone && !has_other_voter).then_some(LeaveError::LastVoter)
+        (has_other_member && !has_other_voter).then_some(LeaveError::LastVoter)
     }
 
     /// Cancels the pending requests to join or leave. A joining replica that no leader has contacted is deleted. A replica that

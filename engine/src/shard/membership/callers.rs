@@ -20,6 +20,13 @@ pub(in crate::shard) struct ProposedChange {
     pub reply: MembershipReply,
 }
 
+impl ProposedChange {
+    /// Returns the response for a caller that stops waiting. The outcome is unknown, because the change may still commit.
+    pub(in crate::shard) fn into_response(self) -> AdminResponse {
+        AdminResponse::Membership(self.reply, Err(ChangeMembershipError::Unknown))
+    }
+}
+
 /// A caller that waits for a change whose log index is known.
 pub(in crate::shard) struct AppendedChange {
     reply: MembershipReply,

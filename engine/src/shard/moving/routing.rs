@@ -4,7 +4,7 @@
 //! from the worker that applies entries (the **apply stage**). Step 3 sends the group to its destination.
 
 use super::PendingMove;
-use crate::raft::message::Message;
+use crate::raft::message::{Envelope, Message};
 use crate::raft::rpc::Rpc;
 use crate::shard::{Shard, ShardInput};
 use crate::traits::Unsent;
@@ -17,28 +17,7 @@ impl<P, R> Shard<P, R> {
             return self.on_input(input); // the usual case
         }
         match input {
-            ShardInput::Messages(mut envelopes) => {
-                let diverted =
-                    envelopes.extract_if(.., |envelope| self.must_queue_or_forward(envelope.group));
-                for envelope in diverted.collect::<Vec<_>>() {
-                    let group = envelope.group;
-                    if matches!(envelope.message, Message::Rest { .. }) {
-                        // `Rest` asks a follower to quiesce. The shard declines it with `WakeUp`. Passing it on would allow this:
-                        // 1. The leader dies after it has sent `Rest`.
-                        // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
-                        // 3. The follower suspends its timer, and never notices that its leader is dead.
-                        //
-                        // `WakeUp` is valid in any term, so the response can carry term zero.
-                        self.turn
-                            .out
-                            .send
-                            .push(envelope.reply(Rpc::WakeUp, Term::ZERO));
-                    } else {
-                        self.queue_or_forward(group, ShardInput::Messages(vec![envelope]));
-                    }
-                }
-                self.on_input(ShardInput::Messages(envelopes));
-            }
+            ShardInput::Messages(envelopes) => self.route_messages(envelopes),
             ShardInput::Unsent(mut appends) => {
                 // The transport has dropped these appends. The shard that now runs the group must learn that.
                 let has_moved = |unsent: &mut Unsent| self.moved_groups.contains_key(&unsent.group);
@@ -61,6 +40,30 @@ impl<P, R> Shard<P, R> {
                 }
             }
         }
+    }
+
+    /// Queues or forwards the messages for moving and moved groups, and handles the others.
+    fn route_messages(&mut self, mut envelopes: Vec<Envelope>) {
+        let diverted =
+            envelopes.extract_if(.., |envelope| self.must_queue_or_forward(envelope.group));
+        for envelope in diverted.collect::<Vec<_>>() {
+            let group = envelope.group;
+            if matches!(envelope.message, Message::Rest { .. }) {
+                // `Rest` asks a follower to quiesce. The shard declines it with `WakeUp`. Passing it on would allow this:
+                // 1. The leader dies after it has sent `Rest`.
+                // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
+                // 3. The follower suspends its timer, and never notices that its leader is dead.
+                //
+                // `WakeUp` is valid in any term, so the response can carry term zero.
+                self.turn
+                    .out
+                    .send
+                    .push(envelope.reply(Rpc::WakeUp, Term::ZERO));
+            } else {
+                self.queue_or_forward(group, ShardInput::Messages(vec![envelope]));
+            }
+        }
+        self.on_input(ShardInput::Messages(envelopes));
     }
 
     /// Whether all inputs for the group must be queued (from step 2 on) or forwarded (after step 3).

@@ -28,7 +28,8 @@ impl<P, R> Shard<P, R> {
     /// Deletes an orphan snapshot, by deleting all snapshots of its group.
     pub(in crate::shard) fn delete_orphan_snapshot(&mut self, group: GroupId) {
         // Until the removal is durable, a crash would bring back the replica, which needs its files. Step 3 deletes them later.
-        if self.removing.get(&group).is_some_and(|it| !it.is_durable) {
+        let removal = self.removing.get(&group);
+        if removal.is_some_and(|removal| !removal.is_durable) {
             return;
         }
         self.orphan_snapshots

@@ -73,7 +73,8 @@ impl<P, R> Shard<P, R> {
         let removing = PendingRemoval {
             leave_callers,
             rejoin,
-            retained: (hard_state, membership),
+            hard_state,
+            membership,
             was_quarantined,
             is_durable: false,
             running_tasks,
@@ -84,7 +85,7 @@ impl<P, R> Shard<P, R> {
         let description = Description {
             standing: Standing::Left,
             is_witness: false,
-            membership: removing.membership().clone(),
+            membership: removing.membership.clone(),
         };
         let desired_member = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
         self.removal_writes.push(GroupWrite {
@@ -173,11 +174,10 @@ impl<P, R> Shard<P, R> {
         let Some(removing) = self.removing.remove(&group) else {
             return;
         };
-        let last_membership = removing.membership().clone();
+        let last_membership = removing.membership.clone();
         if removing.needs_record() {
-            let (hard_state, membership) = removing.retained;
-            self.left_groups
-                .insert(group, (hard_state, membership.into()));
+            let record = (removing.hard_state, removing.membership.into());
+            self.left_groups.insert(group, record);
         }
         let leave_callers = removing.leave_callers.into_iter();
         let responses = leave_callers.map(|reply| AdminResponse::Leave(reply, Ok(())));

@@ -10,10 +10,12 @@ use super::Replica;
 use crate::error::ReadError;
 use crate::events::GroupEvent;
 use crate::raft::effects::{Effects, ReadOutcome};
+use crate::raft::membership::Membership;
 use crate::shard::snapshots::ReplicaSource;
 use crate::shard::turn::Turn;
 use crate::shard::{BatchInFlight, MergedWrites};
 use crate::traits::GroupWrite;
+use crate::types::{NodeId, Term};
 
 impl<P, R> Replica<P, R> {
     /// Takes the core's effects at the end of the turn, and distributes them:
@@ -127,32 +129,12 @@ impl<P, R> Replica<P, R> {
             self.on_read_outcome(turn, request, &index.map_err(ReadError::from));
         }
         if let Some((term, leader)) = effects.leader.take() {
-            // The node keeps track of the groups that it leads, in order to spread the leaders evenly.
-            self.update_leader_balance(turn);
-            if leader.is_some() {
-                self.retry_reads_at_new_leader(turn);
-                self.update_leadership_request(turn);
-            }
-            turn.emit(GroupEvent::LeaderUpdated {
-                group: self.group,
-                term,
-                leader,
-            });
+            self.on_leader_updated(turn, term, leader);
         }
         // Pass on the newly learned peer addresses.
         turn.out.learned.append(&mut effects.learned);
-        // `left` is set if the group has removed this replica.
-        let membership_after_removal = effects.left.take();
-        if membership_after_removal.is_some()
-            && turn.supervision.has_control_plane()
-            && self.raft.is_excluded_by_recovery()
-        {
-            // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. An outcast stops, and
-            // stays until the control plane (the layer that manages the node's groups) has exported its data. Without a control plane,
-            // the next branch handles an outcast like any other removed replica.
-            self.stop_as_outcast(turn);
-        } else if let Some(membership) = membership_after_removal {
-            self.delete_or_keep_for_export(turn, *membership);
+        if let Some(membership) = effects.left.take() {
+            self.on_removed_from_group(turn, *membership);
         }
         // The next three calls do nothing for a healthy member.
         self.advance_rejoin(turn); // acts after the disk was wiped or rolled back, so that the replica joins its group again
@@ -164,5 +146,32 @@ impl<P, R> Replica<P, R> {
         }
         self.maybe_serve_again(turn);
         self.maybe_save(turn); // saves a snapshot, for example because a peer needs one
+    }
+
+    /// Handles a change of the group's term or leader.
+    fn on_leader_updated(&mut self, turn: &mut Turn<P, R>, term: Term, leader: Option<NodeId>) {
+        // The node keeps track of the groups that it leads, in order to spread the leaders evenly.
+        self.update_leader_balance(turn);
+        if leader.is_some() {
+            self.retry_reads_at_new_leader(turn);
+            self.update_leadership_request(turn);
+        }
+        turn.emit(GroupEvent::LeaderUpdated {
+            group: self.group,
+            term,
+            leader,
+        });
+    }
+
+    /// Handles the group's removal of this replica. `membership` is the membership after that removal.
+    fn on_removed_from_group(&mut self, turn: &mut Turn<P, R>, membership: Membership) {
+        if turn.supervision.has_control_plane() && self.raft.is_excluded_by_recovery() {
+            // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. An outcast stops, and
+            // stays until the control plane (the layer that manages the node's groups) has exported its data. Without a control plane,
+            // the next branch handles an outcast like any other removed replica.
+            self.stop_as_outcast(turn);
+        } else {
+            self.delete_or_keep_for_export(turn, membership);
+        }
     }
 }

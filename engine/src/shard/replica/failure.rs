@@ -4,10 +4,9 @@ use super::Replica;
 use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::shard::AdminResponse;
-use crate::shard::membership::AppendedChange;
+use crate::shard::membership::{AppendedChange, ProposedChange};
 use crate::shard::turn::Turn;
 use crate::traits::LogError;
-use crate::types::Term;
 
 impl<P, R> Replica<P, R> {
     /// Fails all waiting proposals, reads and membership changes.
@@ -29,13 +28,10 @@ impl<P, R> Replica<P, R> {
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
-        // The caller of each membership change gets the response "unknown outcome", which `AppendedChange::into_response` builds.
-        // The `proposed` changes are not appended yet, so they are converted with the placeholder `Term::ZERO`. The response ignores it.
-        let proposed = proposed
-            .map(|change| AppendedChange::new(change.reply, change.requested_at, Term::ZERO));
+        let proposed = proposed.map(ProposedChange::into_response);
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();
-        out.answers
-            .extend(proposed.chain(appended).map(AppendedChange::into_response));
+        let appended = appended.map(AppendedChange::into_response);
+        out.answers.extend(proposed.chain(appended));
     }
 
     /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.

@@ -18,7 +18,7 @@ use crate::shard::run_queue::Step;
 use crate::shard::turn::Turn;
 use crate::shard::{AdminResponse, ApplyTask, Shard};
 use crate::traits::Room;
-use crate::types::{GroupId, NodeId};
+use crate::types::{GroupId, Index, NodeId, Term};
 
 /// A client's proposal whose log index is not known yet.
 pub(in crate::shard) struct Proposal<P> {
@@ -106,16 +106,7 @@ impl<P, R> Replica<P, R> {
                 term,
             } => {
                 if let Some(waiter) = self.take_proposal(request) {
-                    if let Some(transitions) = &mut self.transitions
-                        && let Some(waiters) = &mut transitions.detached_proposals
-                    {
-                        // The group is moving to another shard, which takes over the waiter and submits its `Await` task.
-                        waiters.push((index, term, waiter));
-                        return;
-                    }
-                    // `Await` passes the waiter to the worker that applies the entry. That worker responds to the client.
-                    let task = ApplyTask::Await(self.group, index, term, waiter);
-                    turn.out.apply.push(task);
+                    self.await_entry(turn, index, term, waiter);
                 } else if let Some(ProposedChange {
                     requested_at,
                     reply,
@@ -142,6 +133,19 @@ impl<P, R> Replica<P, R> {
                     turn.respond(AdminResponse::Membership(reply, refused));
                 }
             }
+        }
+    }
+
+    /// Passes a proposal's waiter to the worker that applies its entry. That worker responds to the client.
+    fn await_entry(&mut self, turn: &mut Turn<P, R>, index: Index, term: Term, waiter: P) {
+        if let Some(transitions) = &mut self.transitions
+            && let Some(waiters) = &mut transitions.detached_proposals
+        {
+            // The group is moving to another shard, which takes over the waiter and submits its `Await` task.
+            waiters.push((index, term, waiter));
+        } else {
+            let task = ApplyTask::Await(self.group, index, term, waiter);
+            turn.out.apply.push(task);
         }
     }
 

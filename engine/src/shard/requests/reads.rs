@@ -80,13 +80,13 @@ impl<P, R> Replica<P, R> {
         self.step_core(turn, Input::Read { request });
     }
 
-    /// Handles the result of a read index request. `index` is the read index or an error. An error fails the request's reads at once.
+    /// Handles the result of a read index request. `outcome` is the read index or an error. An error fails the request's reads at once.
     /// Otherwise they complete as soon as the index is applied and the state machine waits for no snapshot.
     pub(in crate::shard) fn on_read_outcome(
         &mut self,
         turn: &mut Turn<P, R>,
         request: u64,
-        index: &Result<Index, ReadError>,
+        outcome: &Result<Index, ReadError>,
     ) {
         let position = self
             .read_requests
@@ -98,22 +98,32 @@ impl<P, R> Replica<P, R> {
         else {
             return; // the request was retried under a new number
         };
-        if index.is_ok() {
+        if outcome.is_ok() {
             self.overlap.on_round_trip(started_at, turn.now);
         }
         if !self.new_reads.is_empty() {
             self.mark_dirty(turn); // to start the next request
             turn.out.wants_turn = true;
         }
-        let applied = self.raft.log().applied();
-        let must_wait = |index: Index| index > applied || self.awaits_state();
-        let must_wait = index.as_ref().is_ok_and(|&index| must_wait(index));
-        for reader in reads {
-            match index {
-                Ok(index) if must_wait => self.reads_awaiting_apply.push((*index, reader)),
-                result => turn.out.reads.push((reader.waiter, result.clone())),
+        match outcome {
+            Ok(index) if !self.can_read_at(*index) => {
+                for read in reads {
+                    self.reads_awaiting_apply.push((*index, read));
+                }
+            }
+            _ => {
+                for read in reads {
+                    turn.out.reads.push((read.waiter, outcome.clone()));
+                }
             }
         }
+    }
+
+    /// Whether the state machine has the state up to `index`.
+    fn can_read_at(&self, index: Index) -> bool {
+        let is_applied = index <= self.raft.log().applied();
+        let has_state = !self.awaits_state();
+        is_applied && has_state
     }
 
     /// Completes the waiting reads whose index is at most `applied`. No read completes while the state machine waits for a snapshot.

@@ -7,6 +7,7 @@
 //! 3. The peer needs another snapshot, and the cycle repeats.
 //!
 //! The entries that are kept only for peers are the group's **backlog**. [`PeerBudget`] limits the backlogs of the whole node.
+//!
 //! A **sweep**, the shard's periodic visit to the replicas that retain data, compacts the backlog as the peers catch up.
 
 use std::sync::Arc;

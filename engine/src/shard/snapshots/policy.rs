@@ -6,7 +6,7 @@
 //! A state that becomes corrupt must be rebuilt from a snapshot. A replica that saves by flushes gets that snapshot from a peer. A
 //! replica that has no such peer, or cannot flush, keeps a snapshot file of its own for this purpose. That file is its **fallback**.
 //!
-//! - The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
 
 use crate::shard::Shard;
 use crate::shard::replica::Replica;

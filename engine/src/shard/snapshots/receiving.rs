@@ -14,6 +14,7 @@ use crate::shard::replica::Replica;
 use crate::shard::turn::Turn;
 use crate::shard::{ApplyTask, BatchInFlight, Shard};
 use crate::traits::GroupWrite;
+use crate::types::Index;
 
 impl<P, R> Shard<P, R> {
     /// Handles an `InstallSnapshot` message whose file has arrived.
@@ -93,25 +94,26 @@ impl<P, R> Replica<P, R> {
     ) {
         self.update_witness_flag(); // the snapshot's membership may have changed this replica's role
         self.refuse_reads_as_witness(turn);
-        // The snapshot supersedes all membership changes up to its index, so their callers get their responses now. It also supersedes
-        // the apply tasks that were held back for a change.
-        self.transitions().held_apply_tasks = None;
-        self.transitions().committed_changes.clear();
-        let later_changes = self
-            .transitions()
-            .appended_changes
-            .split_off(&snapshot.index.next());
-        let superseded = std::mem::replace(&mut self.transitions().appended_changes, later_changes)
-            .into_values();
-        turn.out
-            .answers
-            .extend(superseded.map(AppendedChange::into_response));
+        self.supersede_changes(turn, snapshot.index);
         // The write replaces all of the replica's stored metadata. `encoded_description` therefore has more than `description()` with
         // its membership: it also keeps the record of a pending rejoin of the group, or of a pending export of the data.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
+    }
+
+    /// Ends the membership changes up to an installed snapshot's index. Their callers get their responses now, and the apply tasks
+    /// that were held back for a change are dropped.
+    fn supersede_changes(&mut self, turn: &mut Turn<P, R>, snapshot_index: Index) {
+        let transitions = self.transitions();
+        transitions.held_apply_tasks = None;
+        transitions.committed_changes.clear();
+        let appended = &mut transitions.appended_changes;
+        let later = appended.split_off(&snapshot_index.next());
+        let superseded = std::mem::replace(appended, later).into_values();
+        let responses = superseded.map(AppendedChange::into_response);
+        turn.out.answers.extend(responses);
     }
 
     /// Starts to restore the state from a snapshot. The log must already be durably reset to continue after that snapshot.

@@ -1,7 +1,7 @@
 //! Starts a **save**, which makes a replica's state durable. It is either a **snapshot**, which writes a file, or a **flush** of a state
 //! machine that persists its own state. A replica runs one save at a time.
 //!
-//! - The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
 //!
 //! A snapshot must have the membership as of its last entry. The replica's Raft logic (the **core**) can apply a membership change before
 //! the state machine has reached that entry, and no save starts in between.
@@ -37,8 +37,10 @@ impl<P, R> Replica<P, R> {
         let Some(index) = self.savable_index(turn) else {
             return;
         };
-        let is_new = index > self.snapshots.index();
-        let Some(term) = self.raft.log().term(index).filter(|_| is_new) else {
+        if index <= self.snapshots.index() {
+            return;
+        }
+        let Some(term) = self.raft.log().term(index) else {
             return;
         };
         // A state that still replays the log can be older than the stored membership. Such a state must not be saved. Otherwise:
