@@ -8,6 +8,7 @@
 //! - `monitor` evaluates the health of this node and its peers. `verdicts()` returns its current conclusions.
 
 pub(crate) mod addresses;
+mod errors;
 pub(crate) mod health;
 mod lease_times;
 pub(crate) mod peers;
@@ -19,9 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use multiraft_engine::error::{ProposeError, ReadError};
+use multiraft_engine::error::ReadError;
 use multiraft_engine::host::{Host, Timeline};
-use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{MemberRole, Membership};
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index};
@@ -36,6 +36,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::seq::IteratorRandom;
 
 use self::addresses::AddressBook;
+use self::errors::{no_state_error, propose_error, read_error};
 use self::health::Monitor;
 use self::health::attempts::Attempts;
 use self::lease_times::Batches;
@@ -160,25 +161,6 @@ impl HostBackend {
     /// Returns the storage quota, in bytes, that the node's settings give to a group with this id and name.
     pub fn quota_of(&self, group: GroupId, name: Option<String>) -> u64 {
         self.quotas.read().bytes.of(group, || name)
-    }
-
-    /// Whether a group without a local replica exists on other nodes. The directory's record decides, if there is one.
-    fn is_elsewhere(&self, group: GroupId) -> bool {
-        let is_live_in_directory = self
-            .catalog()
-            .group(group.0)
-            .map(multiraft_server_cluster::is_live);
-        is_live_in_directory.unwrap_or_else(|| self.events.is_elsewhere(group))
-    }
-
-    /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
-    fn refine_unknown_group(&self, error: BackendError) -> BackendError {
-        match error {
-            BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
-                BackendError::Elsewhere(group)
-            }
-            error => error,
-        }
     }
 }
 
@@ -458,40 +440,5 @@ impl Backend for HostBackend {
 
     fn access(&self) -> Option<&SharedAccess> {
         self.access.as_ref()
-    }
-}
-
-/// Returns the error of a replica that has no usable state.
-fn no_state_error(group: GroupId) -> BackendError {
-    BackendError::Unavailable(format!(
-        "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
-         node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"
-    ))
-}
-
-fn propose_error(error: ProposeError) -> BackendError {
-    match error {
-        ProposeError::UnknownGroup(group) => BackendError::UnknownGroup(group),
-        ProposeError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
-        ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
-        ProposeError::Stateless(group) => no_state_error(group),
-        ProposeError::DiskFull => BackendError::DiskFull,
-        // The proposal's outcome is unknown, as it is after a timeout.
-        ProposeError::Unknown => BackendError::Timeout,
-        ProposeError::Fenced(_) => BackendError::Fenced,
-        ProposeError::Stopped => BackendError::Stopped,
-        error => BackendError::Unavailable(error.to_string()),
-    }
-}
-
-fn read_error(error: ReadError) -> BackendError {
-    match error {
-        ReadError::UnknownGroup(group) => BackendError::UnknownGroup(group),
-        ReadError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
-        ReadError::Refused(Refusal::Busy) => BackendError::Busy,
-        ReadError::Stateless(group) => no_state_error(group),
-        ReadError::Fenced(_) => BackendError::Fenced,
-        ReadError::Stopped => BackendError::Stopped,
-        error => BackendError::Unavailable(error.to_string()),
     }
 }

@@ -19,7 +19,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
 use super::founding_order::SeatFiles;
-use super::{NodeError, authentication, waiting};
+use super::network::authentication;
+use super::{NodeError, waiting};
 use crate::cluster::Agent;
 use crate::cluster::joining::{id_for_seat, is_final};
 use crate::config::{Config, Identity, NodeSettings};

@@ -9,7 +9,8 @@ use multiraft_transport::socket::{Bound, unix_path};
 use tokio::net::TcpListener;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::{NodeError, host_and_port};
+use super::NodeError;
+use super::network::host_and_port;
 use crate::api::http::metrics::{self, Metrics};
 use crate::config::{EtcdMember, Listen, NodeSettings};
 use crate::net::listen_options::{ListenOptions, Protocols};

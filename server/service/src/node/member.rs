@@ -21,7 +21,8 @@ use tonic::Status;
 
 #[doc(hidden)]
 pub use self::recovery::restored_digest;
-use super::{Node, NodeError, authentication};
+use super::network::authentication;
+use super::{Node, NodeError};
 use crate::config::{EtcdMember, PeerIdentity};
 use crate::groups::convert;
 use crate::groups::local::peers::members_at;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::*;
-use crate::admission::MAX_STORE_READS;
+use crate::admission::{Cost, Lane, MAX_STORE_READS};
 use crate::groups::testing::{GROUPS, GroupOfOne};
 
 #[tokio::test]

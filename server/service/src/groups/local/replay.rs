@@ -15,7 +15,8 @@ use multiraft_engine::error::ReadError;
 use multiraft_engine::types::GroupId;
 use tokio::time::{Instant, sleep_until};
 
-use super::{HostBackend, read_error};
+use super::HostBackend;
+use super::errors::read_error;
 use crate::error::BackendError;
 use crate::groups::events::replays::ReplayId;
 

@@ -5,8 +5,9 @@ use multiraft_engine::types::Index;
 use multiraft_kv::Credentials;
 use tonic::{Code, Status};
 
-use super::{Ended, Session, Watcher};
+use super::{Ended, Session};
 use crate::admission::Lane;
+use crate::api::etcd::watch::watchers::Watcher;
 use crate::groups::backend::Backend;
 
 /// Whether the permission check was skipped for any watcher of a stream.

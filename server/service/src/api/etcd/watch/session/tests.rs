@@ -4,15 +4,19 @@
 use multiraft_kv::command;
 use multiraft_proto::etcdserverpb::auth_server::Auth;
 use multiraft_proto::etcdserverpb::watch_client::WatchClient;
+use multiraft_proto::etcdserverpb::watch_request::RequestUnion;
 use multiraft_proto::etcdserverpb::{
     AuthEnableRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, PutRequest, PutResponse,
+    WatchCreateRequest,
 };
 use prost::Message;
+use tonic::Code;
 
 use super::*;
 use crate::api::etcd::auth::AuthService;
 use crate::api::etcd::watch::WatchService;
 use crate::api::etcd::watch::dispatcher::Dispatchers;
+use crate::api::etcd::watch::watchers::Watcher;
 use crate::api::testing::connect;
 use crate::config::NodeSettings;
 use crate::groups::testing::{GROUPS, GroupOfOne};

@@ -1,0 +1,222 @@
+//! Reads the group's history for the active watchers of one stream, from memory or from the store.
+//!
+//! A watcher's `next` is the first revision that it still needs. A watcher is *active* after the group's dispatcher has found a change
+//! in its range. The *position* is the last revision that the dispatcher has examined, and no later event is sent.
+//!
+//! The *response budget* (`Gate::answers`) bounds the memory of responses that clients have not read yet. While it is exhausted, the
+//! session sleeps and retries.
+
+use std::time::Duration;
+
+use interavl::IntervalTree;
+use multiraft_kv::KvMachine;
+use multiraft_kv::machine::{Changes, CompactedAt};
+use tonic::Status;
+
+use super::{Ended, Session};
+use crate::admission::{Cost, Lane};
+use crate::api::etcd::watch::{CHUNK_BYTES, ranges};
+use crate::groups::backend::Backend;
+
+/// The number of copies of a change that exist while it is encoded: the change and its encoding. A read from the store checks the
+/// budget for both. Otherwise a session could repeat a read whose result the budget then has no room to encode.
+const ENCODING_COPIES: usize = 2;
+/// Upper bound for the random delay of a session whose group has exhausted its response budget.
+const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The outcome of reading changes from the store.
+enum StoreRead {
+    /// The changes, or the compaction revision if the first requested revision is compacted.
+    Done(Result<Changes, CompactedAt>),
+    /// The response budget cannot hold the changes.
+    BudgetExhausted,
+}
+
+impl<B: Backend> Session<B> {
+    /// Sends one chunk of events to the watchers that are most behind, and one to those that are least behind. The second chunk keeps
+    /// a long catch-up from holding back the other watchers.
+    ///
+    /// Returns whether more events are ready. The result is false if the watchers need revisions that the replica does not have yet,
+    /// which happens after its state was replaced by an older one. The session then waits until the log brings those revisions.
+    pub(super) async fn send_events(&mut self) -> Result<bool, Ended> {
+        self.refresh().await?;
+        let (position, mut has_advanced) = (self.position, false);
+        // `active(first, last)` lists the active watchers whose `next` is in `first..=last`, in ascending order of `next`.
+        let most_behind = self
+            .watchers
+            .active(i64::MIN, position)
+            .next()
+            .map(|(_, watcher)| watcher.next);
+        if let Some(most_behind) = most_behind {
+            let least_behind = self
+                .watchers
+                .active(most_behind, position)
+                .next_back()
+                .map_or(most_behind, |(_, watcher)| watcher.next);
+            has_advanced = self.send_from(most_behind).await?;
+            // The first send may already have advanced the watchers at `least_behind`.
+            if least_behind != most_behind
+                && self
+                    .watchers
+                    .active(least_behind, least_behind)
+                    .next()
+                    .is_some()
+            {
+                has_advanced |= self.send_from(least_behind).await?;
+            }
+        }
+        let is_behind = self.watchers.active(i64::MIN, position).next().is_some();
+        if !is_behind
+            && self
+                .progress_request
+                .is_some_and(|revision| revision <= position)
+        {
+            self.respond_to_progress_request().await?;
+        }
+        self.watchers.wait_at_dispatcher();
+        Ok(is_behind && has_advanced)
+    }
+
+    /// Sends one chunk of changes, starting at revision `from`, to the active watchers. If the response budget is exhausted, this
+    /// method sleeps, and leaves the rest to the next call.
+    ///
+    /// Returns false only if the replica does not have revision `from` yet, so that an immediate retry would be useless.
+    async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
+        let group = self.group;
+        // A new watcher that starts at a past revision needs the *compaction check*: it must be cancelled if that revision is
+        // compacted. Any other watcher may continue with compacted changes, as long as they are still in memory.
+        let needs_compaction_check = self
+            .watchers
+            .active(from, from)
+            .any(|(_, watcher)| watcher.needs_compaction_check);
+        let machine = self.gate.backend().machine();
+        // `changes_now` reads with the compaction check, and `rest_now` without it.
+        let from_memory = if needs_compaction_check {
+            machine.changes_now(group, from)
+        } else {
+            machine.rest_now(group, from)
+        };
+        let read = if let Some(read) = from_memory {
+            read
+        } else if self.is_budget_exhausted
+            && self
+                .gate
+                .answers()
+                .room_for(group, ENCODING_COPIES * CHUNK_BYTES)
+                .is_none()
+        {
+            // The budget has refused the last events, and still cannot hold a full chunk. The read of the store is postponed.
+            self.wait_for_budget().await?;
+            return Ok(true);
+        } else {
+            match self.read_store(from, needs_compaction_check).await {
+                Ok(StoreRead::Done(read)) => read,
+                Ok(StoreRead::BudgetExhausted) => {
+                    self.is_budget_exhausted = true;
+                    self.wait_for_budget().await?;
+                    return Ok(true);
+                }
+                Err(status) => return self.end(status).await.map(|()| false), // `end` always fails, so `false` is unused
+            }
+        };
+        match read {
+            Ok(changes) => {
+                let has_advanced = changes.next > from;
+                let has_sent_all = self.send_changes(from, changes).await?;
+                self.is_budget_exhausted = !has_sent_all;
+                if self.is_budget_exhausted {
+                    self.wait_for_budget().await?;
+                    Ok(true)
+                } else {
+                    Ok(has_advanced)
+                }
+            }
+            Err(CompactedAt(compacted)) => {
+                self.cancel_compacted(from, needs_compaction_check, compacted)
+                    .await?;
+                Ok(true)
+            }
+        }
+    }
+
+    /// Reads the changes in the ranges of the active watchers from the store.
+    async fn read_store(
+        &mut self,
+        from: i64,
+        needs_compaction_check: bool,
+    ) -> Result<StoreRead, Status> {
+        let (group, budget) = (self.group, self.gate.answers().clone());
+        let (mut watched_ranges, mut watcher_count) = (IntervalTree::default(), 0);
+        for (_, watcher) in self.watchers.active(from, self.position) {
+            watched_ranges.insert(watcher.filter.range(), ());
+            watcher_count += 1;
+        }
+        self.pay(Cost::of_waking(watcher_count)).await;
+        let read = move |machine: &KvMachine| {
+            let (mut bytes, mut fits_budget) = (0, true);
+            // A change is read only if its key is watched, and only while the budget can hold all changes read so far.
+            let mut should_read = |_revision, key: &_, size| {
+                if !fits_budget
+                    || watched_ranges
+                        .iter_overlaps(&ranges::single(key))
+                        .next()
+                        .is_none()
+                {
+                    return false;
+                }
+                bytes += size;
+                fits_budget = budget.room_for(group, ENCODING_COPIES * bytes).is_some();
+                fits_budget
+            };
+            let read = machine.changes_where(
+                group,
+                from,
+                needs_compaction_check,
+                CHUNK_BYTES,
+                &mut should_read,
+            )?;
+            Ok(if fits_budget {
+                StoreRead::Done(read)
+            } else {
+                StoreRead::BudgetExhausted
+            })
+        };
+        self.gate.ask_on(Lane::Watches, group, read).await
+    }
+
+    /// Ends the streams whose clients have stopped reading, which frees their part of the response budget. Then sleeps for a random
+    /// time, in which the remaining clients can read their responses.
+    async fn wait_for_budget(&self) -> Result<(), Ended> {
+        self.dispatcher.backlogs.evict_unread();
+        tokio::time::sleep(MAX_BUDGET_BACKOFF.mul_f64(rand::random())).await;
+        if self.responses.is_closed() {
+            Err(Ended)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Cancels the watchers whose revision is compacted, and sends them the compaction revision. Their ids stay in use until the
+    /// client cancels them, as in etcd.
+    async fn cancel_compacted(
+        &mut self,
+        from: i64,
+        read_had_compaction_check: bool,
+        compacted: i64,
+    ) -> Result<(), Ended> {
+        // After a read with the compaction check, the changes may still be in memory. Only the watchers that need the check are then
+        // cancelled. After a read without the check, the changes are gone, and all watchers at `from` are cancelled.
+        let affected = self
+            .watchers
+            .active(from, from)
+            .filter(|(_, watcher)| watcher.needs_compaction_check || !read_had_compaction_check);
+        for id in affected.map(|(id, _)| id).collect::<Vec<_>>() {
+            self.watchers.cancel(id);
+            let mut response = self.response(id, self.newest);
+            response.canceled = true;
+            response.compact_revision = compacted;
+            self.send(response).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,79 @@
+//! Serves the operator's command `backup now`, which uploads the requested groups at once.
+//!
+//! A group's *feed* is its upload task. The *directory*, the Raft group that lists all nodes and groups, has no feed: its records are
+//! uploaded instead.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use multiraft_engine::types::GroupId;
+use multiraft_proto::admin::{BackUpRequest, BackUpResponse, BackedUp};
+use multiraft_server_backup::Error;
+use multiraft_server_backup::time::Time;
+use multiraft_server_cluster::is_directory;
+
+use super::{QUORUM_TIMEOUT, Shipper, Trigger};
+
+impl Shipper {
+    /// Serves `backup now` on an enrolled node. The response omits the groups that this node cannot upload at the moment.
+    pub async fn back_up(self: &Arc<Self>, request: BackUpRequest) -> BackUpResponse {
+        let trigger = if request.is_base {
+            Trigger::RequestForBase
+        } else {
+            Trigger::Request
+        };
+        let (started_at, records_read) = (Time::now(), &self.ensure_records_read().await);
+        let outcomes = request.group_ids.into_iter().map(|group_id| async move {
+            let group = GroupId(group_id);
+            if self.node.events.leader(group) != Some(self.node.about.node) {
+                return None;
+            }
+            let confirmed = self.node.host.read_index_within(group, QUORUM_TIMEOUT);
+            confirmed.await.ok()?;
+            let feed = self
+                .feeds
+                .lock()
+                .get(&group)
+                .map(|running| Arc::clone(&running.feed));
+            let text = |error: Error| error.to_string();
+            // `shipped` is the revision that the bucket now has (0 for the directory), or the text of an error.
+            let shipped = match (records_read, feed) {
+                _ if is_directory(group_id) => {
+                    self.sync_records(trigger).await.map(|()| 0).map_err(text)
+                }
+                (Err(error), _) => Err(error.to_string()),
+                (Ok(()), Some(feed)) => match feed.ship_now(self, trigger).await {
+                    Ok(Some(revision)) => Ok(revision),
+                    // The replica is not ready to upload, so the response omits the group.
+                    Ok(None) => return None,
+                    Err(error) => Err(text(error)),
+                },
+                (Ok(()), None) => {
+                    // The group has no feed yet. The main loop creates one.
+                    self.wake.notify_one();
+                    return None;
+                }
+            };
+            // The read index has confirmed this node's leadership, so the upload has every write from before `started_at`.
+            // The group's entry in the next heartbeat (its "claim") can therefore state that the backup is complete up to that time.
+            if let (Ok(_), Some(claim)) = (
+                &shipped,
+                self.next_heartbeat.lock().claims.get_mut(&group_id),
+            ) {
+                claim.complete_millis = claim.complete_millis.max(started_at.0);
+            }
+            let (revision, error) =
+                shipped.map_or_else(|error| (0, error), |revision| (revision, String::new()));
+            Some(BackedUp {
+                group_id,
+                revision,
+                error,
+            })
+        });
+        let groups: Vec<_> = join_all(outcomes).await.into_iter().flatten().collect();
+        if groups.iter().any(|group| group.error.is_empty()) {
+            self.send_heartbeat(Time::now()).await;
+        }
+        BackUpResponse { groups }
+    }
+}

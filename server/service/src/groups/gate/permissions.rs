@@ -1,0 +1,99 @@
+//! Identifies a sender as one of its group's users, and checks the permissions for requests that do not go through the log.
+//!
+//! The users and their permissions are those of etcd's Auth API. Each group stores its own in its state machine.
+
+use multiraft_engine::types::GroupId;
+use multiraft_kv::auth::{Caller, Need};
+use multiraft_kv::{Credentials, KvError, KvMachine};
+use tonic::{Request, Status};
+
+use super::Gate;
+use crate::groups::backend::Backend;
+
+impl<B: Backend> Gate<B> {
+    /// Identifies the sender of a request. A request without credentials needs no lookup.
+    pub(super) async fn caller(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+    ) -> Result<Caller, Status> {
+        if matches!(from, Credentials::None) {
+            return Ok(Caller::default());
+        }
+        // `caller_now` never blocks. It returns `None` if the state is not available at once, or if it rejects the credentials.
+        if let Some(caller) = self.backend.machine().caller_now(group, from) {
+            return Ok(caller);
+        }
+        match self.backend.check_local(group) {
+            Err(error) if error.is_absence() => return Err(error.into()),
+            // Only a missing replica prevents the lookup.
+            Ok(_) | Err(_) => {}
+        }
+        let look_up_caller = || {
+            let from = from.clone();
+            self.look_up_sender(group, move |machine| machine.caller(group, &from))
+        };
+        self.retry_if_unknown_token(group, look_up_caller).await
+    }
+
+    /// Looks up the identity or the permissions of a write's sender. The write is already charged to the rate limit.
+    /// Such lookups have their own threads. A lease renewal could otherwise wait behind a long read, such as an export, and come
+    /// too late.
+    pub(super) async fn look_up_sender<T: Send + 'static>(
+        &self,
+        group: GroupId,
+        ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
+    ) -> Result<T, Status> {
+        let thread_permit = self.admission.identity_lookups.take(group).await;
+        self.ask_in(thread_permit, None, group, ask).await
+    }
+
+    /// Checks that the sender has the permission `need`, for a request that does not go through the log.
+    /// Returns the request's group.
+    ///
+    /// A request that needs `root` is refused if the replica does not know the group's users. That is the case on a witness (a
+    /// voter without data), and on a replica that still awaits its state.
+    pub async fn admit<T: Sync>(
+        &self,
+        request: &Request<T>,
+        need: Need,
+    ) -> Result<GroupId, Status> {
+        let (group, from) = self.sender(request)?;
+        match self.backend.check_local(group) {
+            Err(error) if need == Need::Root => return Err(error.into()),
+            // Any request is refused if the replica is missing.
+            Err(error) if error.is_absence() => return Err(error.into()),
+            Ok(_) | Err(_) => {}
+        }
+        self.check(group, &from, need).await?;
+        Ok(group)
+    }
+
+    /// Checks the sender's permission for a read-only request, once the replica has caught up.
+    pub async fn check(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        need: Need,
+    ) -> Result<(), Status> {
+        self.await_current_rules(group, &need).await?;
+        self.check_by_applied_rules(group, from, need).await
+    }
+
+    /// Checks the sender's permission by the locally applied rules, however stale they are.
+    pub(super) async fn check_by_applied_rules(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        need: Need,
+    ) -> Result<(), Status> {
+        // An open group has authentication disabled.
+        if self.backend.machine().is_open(group) {
+            return Ok(());
+        }
+        self.ask_about(group, from, move |machine, from| {
+            machine.check(group, from, &need)
+        })
+        .await
+    }
+}

@@ -1,0 +1,180 @@
+//! Proposes a request to its group's log, and turns the outcome into a response.
+//!
+//! Before the proposal, the request must pass the group's rate limit and the check for space. Its sender is identified here, but the
+//! sender's permissions are checked when the entry is applied.
+
+use multiraft_engine::host::Stage;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::auth::AuthRefusal;
+use multiraft_kv::command::{self, by_caller, encode_within, format_of};
+use multiraft_kv::machine::IndexPin;
+use multiraft_kv::{Credentials, Refusal, Response};
+use tonic::{Code, Status};
+
+use super::Gate;
+use super::counting::PendingWrite;
+use super::permits::classify;
+use crate::error::BackendError;
+use crate::groups::backend::Backend;
+use crate::groups::outcome::Answer;
+use crate::groups::status::refused;
+
+impl<B: Backend> Gate<B> {
+    /// Appends a request to the group's log, and waits until this node has applied it.
+    /// The sender's permissions are checked when the entry is applied.
+    pub async fn propose<A: Answer>(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<A, Status> {
+        self.propose_unless(std::future::pending(), group, from, request)
+            .await
+    }
+
+    /// As [`Self::propose`], but drops the request if `cancelled` completes while it waits for the group's rate limit.
+    pub async fn propose_unless<A: Answer>(
+        &self,
+        cancelled: impl Future<Output = ()>,
+        group: GroupId,
+        from: &Credentials,
+        request: command::Request,
+    ) -> Result<A, Status> {
+        let (kind, bytes) = classify(&request);
+        let permit = tokio::select! {
+            biased;
+            permit = self.ticket(group, from, kind, bytes) => permit?,
+            () = cancelled => return Err(Status::cancelled("the client has gone")),
+        };
+        self.check_space(group, &request)?;
+        let caller = self.caller(group, from).await?;
+        let _pin = self.load_and_pin(group).await;
+        if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
+            return Err(refused(Refusal::Corrupt));
+        }
+        // The cost of some requests depends on the group's state, such as the number of keys in a range. `reach` returns that part
+        // of the request, or `None` for a cheap request. `charge_work` estimates the cost, and charges it to the rate limit. For a
+        // high cost it also waits for `expensive_permit`, which limits how many expensive requests run at once.
+        let expensive_permit = match self.backend.machine().reach(group, &request) {
+            Some(reach) => {
+                Box::pin(self.check_permission_before_charge(group, from, &request)).await?;
+                // `PendingWrite` counts a write in the metrics. The estimate may wait for a read barrier, which fails with
+                // `Unavailable` in a group without a quorum. Only that error counts as a failed proposal.
+                let pending = PendingWrite::begin(self, group);
+                let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
+                let error = charged.as_ref().err();
+                pending.end(error.filter(|status| status.code() == Code::Unavailable));
+                charged?
+            }
+            None => None,
+        };
+        if expensive_permit.is_some() {
+            self.check_space(group, &request)?; // other requests may have filled the group during the wait
+        }
+        // A command format is a version of the encoding of log entries. All releases know format 1, but a later format needs the
+        // support of every member.
+        if let format @ 2.. = format_of(&request) {
+            Box::pin(self.await_format(group, format)).await?;
+        }
+        let max_bytes = self.settings().max_request_bytes;
+        let command = encode_within(caller, request, max_bytes).map_err(refused)?;
+        // Records the end of the admission stage in the request's timeline.
+        permit.stamp(&[Stage::Admission]);
+        let propose = async |command| {
+            let pending = PendingWrite::begin(self, group);
+            // The command carries the name that the client has used, so that the group can refuse the command after a rename.
+            let outcome = self
+                .propose_command(
+                    group,
+                    self.add_requested_name(command),
+                    &permit,
+                    &expensive_permit,
+                )
+                .await;
+            pending.end(outcome.as_ref().err());
+            outcome
+        };
+        let mut outcome = propose(command.clone()).await?;
+        if let Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)) =
+            outcome.result
+            && !matches!(from, Credentials::None)
+        {
+            // The group's access rules changed after `caller` was looked up, so the command was refused and has had no effect.
+            // This node has now applied the new rules. It therefore identifies the sender again, and repeats the proposal.
+            let caller = self.caller(group, from).await?;
+            // `by_caller` replaces the caller in the encoded command.
+            let command = by_caller(command, caller).map_err(refused)?;
+            outcome = propose(command).await?;
+        }
+        // This check fails if the client's name for the group was no longer valid when the command was applied.
+        self.check_name_after_apply(group, &outcome)?;
+        let response = outcome.result.map_err(refused)?;
+        // `take` extracts the response of the expected type `A`.
+        let mut response = A::take(response).map_err(|other| mismatch_error(group, &other))?;
+        // `sign_for` adds the ids of the cluster and of this node.
+        self.sign_for(group, response.header());
+        permit.succeed(response.encoded_len());
+        Ok(response)
+    }
+
+    /// Loads a group, and returns whether etcd's CORRUPT alarm is raised for this member of it.
+    pub(crate) async fn is_corrupt(&self, group: GroupId) -> bool {
+        drop(self.load_and_pin(group).await);
+        self.backend.machine().is_corrupt(group)
+    }
+
+    /// Loads a local group's key index into memory, where it stays until the returned pin is dropped.
+    /// A proposal needs the pin, because an entry that is applied to an unloaded group returns no outcome.
+    pub(super) async fn load_and_pin(&self, group: GroupId) -> IndexPin {
+        let pin = self.backend.machine().pin(group);
+        if pin.is_loaded() || self.backend.check_local(group).is_err() {
+            return pin;
+        }
+        let loaded = self.ask(group, move |machine| machine.load(group));
+        if let Err(status) = loaded.await {
+            tracing::debug!(%group, %status, "the group does not come into memory");
+        }
+        pin
+    }
+}
+
+/// Returns the error for a write that has taken effect, but whose response is too large.
+pub(crate) fn response_too_large() -> Status {
+    Status::resource_exhausted(
+        "multiraft: the request has taken effect, but what it has read is too large to be answered",
+    )
+}
+
+/// Whether a member refuses this request while its CORRUPT alarm is raised, as in etcd.
+fn is_refused_if_corrupt(request: &command::Request) -> bool {
+    match request {
+        command::Request::Put(_)
+        | command::Request::DeleteRange(_)
+        | command::Request::Txn(_)
+        | command::Request::Compact(_)
+        | command::Request::AutoCompact(_)
+        | command::Request::LeaseGrant(_)
+        | command::Request::LeaseRevoke(_)
+        | command::Request::LeaseExpire(_) => true,
+        command::Request::LeaseRenew(_)
+        | command::Request::Name(_)
+        | command::Request::Check(_)
+        | command::Request::Alarm(_)
+        | command::Request::Auth(_) => false,
+    }
+}
+
+/// Returns the error for a response that does not have the type that its request expects.
+///
+/// - `Skipped`: this node has installed a snapshot instead of applying the entry, so the outcome is unknown.
+/// - `Unanswered`: the request has taken effect, but its response is too large.
+/// - Any other mismatch is a bug in the backend.
+fn mismatch_error(group: GroupId, response: &Response) -> Status {
+    match response {
+        Response::Skipped => return BackendError::Timeout.into(),
+        Response::Unanswered => return response_too_large(),
+        _ => {}
+    }
+    tracing::error!(%group, ?response, "the outcome is not that of the request");
+    Status::internal("multiraft: the outcome is not that of the request; it may have taken effect")
+}

@@ -1,0 +1,66 @@
+//! Translates the engine's errors into those of the backend.
+//!
+//! The *directory* is the group that lists the cluster's nodes and groups. Its record shows whether a group exists on other nodes.
+
+use multiraft_engine::error::{ProposeError, ReadError};
+use multiraft_engine::raft::effects::Refusal;
+use multiraft_engine::types::GroupId;
+
+use super::HostBackend;
+use crate::error::BackendError;
+
+impl HostBackend {
+    /// Whether a group without a local replica exists on other nodes. The directory's record decides, if there is one.
+    fn is_elsewhere(&self, group: GroupId) -> bool {
+        let is_live_in_directory = self
+            .catalog()
+            .group(group.0)
+            .map(multiraft_server_cluster::is_live);
+        is_live_in_directory.unwrap_or_else(|| self.events.is_elsewhere(group))
+    }
+
+    /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
+    pub(super) fn refine_unknown_group(&self, error: BackendError) -> BackendError {
+        match error {
+            BackendError::UnknownGroup(group) if self.is_elsewhere(group) => {
+                BackendError::Elsewhere(group)
+            }
+            error => error,
+        }
+    }
+}
+
+/// Returns the error of a replica that has no usable state.
+pub(super) fn no_state_error(group: GroupId) -> BackendError {
+    BackendError::Unavailable(format!(
+        "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
+         node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"
+    ))
+}
+
+pub(super) fn propose_error(error: ProposeError) -> BackendError {
+    match error {
+        ProposeError::UnknownGroup(group) => BackendError::UnknownGroup(group),
+        ProposeError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
+        ProposeError::Refused(Refusal::Busy) => BackendError::Busy,
+        ProposeError::Stateless(group) => no_state_error(group),
+        ProposeError::DiskFull => BackendError::DiskFull,
+        // The proposal's outcome is unknown, as it is after a timeout.
+        ProposeError::Unknown => BackendError::Timeout,
+        ProposeError::Fenced(_) => BackendError::Fenced,
+        ProposeError::Stopped => BackendError::Stopped,
+        error => BackendError::Unavailable(error.to_string()),
+    }
+}
+
+pub(super) fn read_error(error: ReadError) -> BackendError {
+    match error {
+        ReadError::UnknownGroup(group) => BackendError::UnknownGroup(group),
+        ReadError::Refused(Refusal::NoLeader) => BackendError::NoLeader,
+        ReadError::Refused(Refusal::Busy) => BackendError::Busy,
+        ReadError::Stateless(group) => no_state_error(group),
+        ReadError::Fenced(_) => BackendError::Fenced,
+        ReadError::Stopped => BackendError::Stopped,
+        error => BackendError::Unavailable(error.to_string()),
+    }
+}

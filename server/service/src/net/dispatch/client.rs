@@ -1,0 +1,119 @@
+//! The HTTP service of one connection. It translates a JSON request into gRPC, and passes each request to the dispatcher.
+//!
+//! A *tunnel* is a connection on which another node forwards the calls of many clients. It also carries that node's own calls, which go
+//! to the service for peers.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::{HeaderMap, Request, Response};
+use futures_util::{TryFutureExt, future};
+use hyper::body::Incoming;
+use multiraft_engine::types::GroupId;
+use multiraft_transport::pending::holder;
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::{BoxFuture, Service};
+
+use super::response_future::ResponseFuture;
+use super::{DirectKvService, Dispatcher};
+use crate::access::Principal;
+use crate::admission::connection::{ConnectionUsage, OpenCall};
+use crate::admission::pacing::Batches;
+use crate::admission::progress;
+use crate::methods::{self, Method};
+use crate::net::listen_options::Protocols;
+use crate::net::{forward, gateway};
+
+/// One client's connection.
+pub(super) struct Client<K> {
+    pub dispatcher: Arc<Dispatcher<K>>,
+    /// The client's identity.
+    pub principal: Arc<Principal>,
+    pub from: SocketAddr,
+    /// The group that the port is dedicated to, if any.
+    pub group: Option<GroupId>,
+    /// The kinds of request that the listen address serves.
+    pub protocols: Protocols,
+    pub usage: Arc<ConnectionUsage>,
+    /// Limits the frames that are processed in one poll of the connection.
+    pub batches: Arc<Batches>,
+    /// The client's certificate chain, which forwarded calls carry.
+    pub chain: Arc<[CertificateDer<'static>]>,
+    /// Whether the connection is a tunnel. Each request then comes from a different client, which the forwarder identifies.
+    pub is_tunnel: bool,
+}
+
+impl<K> Client<K> {
+    /// Registers a new call in the budgets, and returns it with its client's address. A forwarded call is charged to the original
+    /// client's address, not to the peer's.
+    pub(super) fn open_call(
+        &self,
+        method: Method,
+        headers: &HeaderMap,
+    ) -> (Arc<OpenCall>, SocketAddr) {
+        let origin = self.is_tunnel.then(|| forward::client_address(headers));
+        let Some(from) = origin.flatten() else {
+            return (self.usage.open(method), self.from);
+        };
+        let connections = &self.dispatcher.admission.connections;
+        // `holder` returns the address under which a client is counted: for IPv6, its /64 network.
+        (connections.new_usage(holder(from.ip())).open(method), from)
+    }
+}
+
+/// The future response to any request: the dispatcher's own future, or a boxed one for the JSON gateway and for peers.
+type Responding = future::Either<ResponseFuture, BoxFuture<Response<Body>, h2::Error>>;
+
+impl<K: DirectKvService> hyper::service::Service<Request<Incoming>> for Client<K> {
+    type Response = Response<Body>;
+    type Error = h2::Error;
+    type Future = future::MapOk<Responding, fn(Response<Body>) -> Response<Body>>;
+
+    fn call(&self, request: Request<Incoming>) -> Self::Future {
+        // `track` records whether the client keeps reading a large response.
+        self.respond(request).map_ok(progress::track)
+    }
+}
+
+impl<K: DirectKvService> Client<K> {
+    /// Passes a request to the service for peers, to the JSON gateway, or directly to the dispatcher.
+    fn respond(&self, mut request: Request<Incoming>) -> Responding {
+        let forwarder = self.dispatcher.forwarder.as_ref();
+        if let Some(forwarder) =
+            forwarder.filter(|_| self.is_tunnel && methods::is_peer_call(request.uri().path()))
+        {
+            let reply = forwarder.peer_service.clone().call(request);
+            return future::Either::Right(Box::pin(async {
+                let Ok(response) = reply.await;
+                Ok(response.map(Body::new))
+            }));
+        }
+        let version = request.version();
+        // `None`: the request is not for the JSON gateway. `Some(Ok)`: its gateway endpoint. `Some(Err)`: the request is refused.
+        let endpoint = if self.protocols.excludes(&request) {
+            Some(Err(Status::not_found("Not Found")))
+        } else {
+            gateway::translate(&mut request)
+        };
+        future::Either::Right(match endpoint {
+            None => return future::Either::Left(self.dispatcher.dispatch(request, None, self)),
+            Some(Ok(endpoint)) => {
+                let reply = self
+                    .dispatcher
+                    .dispatch(request, Some((endpoint, version)), self);
+                Box::pin(async { Ok(endpoint.respond(reply.await?).await) })
+            }
+            Some(Err(status)) => {
+                // The refusal is charged to the connection like a call.
+                let is_stream = false;
+                let refusal = self
+                    .usage
+                    .open(Method::non_grpc())
+                    .follow(gateway::failure(&status, is_stream));
+                Box::pin(future::ok(refusal))
+            }
+        })
+    }
+}

@@ -1,0 +1,187 @@
+//! Runs the HTTP connections of the API port, each in a task of its own, and closes those that must end.
+//!
+//! A connection comes from a client, or is a *tunnel*, on which another node forwards the calls of many clients. Each client's
+//! connection has a credit *balance*, and is not read while that balance is negative (see [`crate::admission::address`]).
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use multiraft_transport::pending::holder;
+use multiraft_transport::woken::when_woken;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::client::Client;
+use super::{DirectKvService, Dispatcher};
+use crate::access::Principal;
+use crate::admission::connection::CloseReason;
+use crate::admission::pacing::{BATCH_FRAMES, Batches};
+use crate::net::cork::Corked;
+use crate::net::forward::Forwarder;
+use crate::net::listener::Listener;
+
+/// The idle time after which a client is sent an HTTP/2 ping.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+/// The bytes that HTTP/2 buffers for a stream whose client does not read.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
+/// The maximum size of an HTTP/1.1 request head. It equals the limit in HTTP/2.
+const HEAD_BYTES: usize = 16 << 10;
+
+/// Returns the HTTP settings for client connections.
+fn client_builder(concurrent_streams: u32) -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        // This timeout is off because it would also run between requests. `ConnectionUsage::monitor` closes idle connections.
+        .header_read_timeout(None)
+        .max_buf_size(HEAD_BYTES);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(concurrent_streams)
+        .max_pending_accept_reset_streams(BATCH_FRAMES)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
+        .keep_alive_interval(KEEPALIVE);
+    builder
+}
+
+/// Returns the HTTP settings for tunnels. A tunnel gets higher limits, because many clients share it. The forwarding node applies
+/// the normal limits to each client.
+pub(in crate::net) fn tunnel_builder() -> Builder<TokioExecutor> {
+    let mut builder = client_builder(u32::MAX);
+    builder
+        .http2()
+        // The limit also applies to the encoded headers, and HPACK's Huffman code takes up to 30 bits for one byte.
+        .max_header_list_size(4 * crate::cluster::links::LARGE_HEAD_BYTES)
+        .initial_connection_window_size(u32::MAX >> 1)
+        .initial_stream_window_size(2 * crate::cluster::links::STREAM_WINDOW_BYTES)
+        .max_local_error_reset_streams(None);
+    builder
+}
+
+/// Why the node closes a connection.
+enum Closing {
+    /// The client may no longer use the connection, for this reason.
+    AccessLost(&'static str),
+    /// `ConnectionUsage::monitor` has found a reason, such as idleness.
+    ByMonitor(CloseReason),
+    NodeStopping,
+}
+
+/// Accepts connections until `shutdown` completes, and returns when all of them have ended.
+pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
+    mut listener: Listener,
+    dispatcher: Dispatcher<K>,
+    shutdown: impl Future<Output = ()>,
+) {
+    let limits = dispatcher.admission.limits;
+    let builder = client_builder(limits.concurrent_streams);
+    let for_tunnels = tunnel_builder();
+    let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
+    let dispatcher = Arc::new(dispatcher);
+    let (stop, stopping) = watch::channel(());
+    let mut shutdown = pin!(shutdown);
+    let mut clients = JoinSet::new(); // aborting this task aborts all connections
+    loop {
+        // A client's connection holds a `slot` of the listener's connection limit. A tunnel holds none.
+        let (mut connection, slot) = tokio::select! {
+            () = &mut shutdown => break,
+            Some(_) = clients.join_next() => continue,
+            (connection, slot) = listener.next() => (connection, Some(slot)),
+            Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
+        };
+        // Five futures each complete when the connection must be closed: `certificate_invalid`, `port_closed`, `access_lost`,
+        // `revocation` and `monitor`. `close_signal`, below, combines them with the node's shutdown.
+        let certificate_invalid = listener.certificate_invalid(&connection);
+        let port_closed = Box::pin(connection.options.closed());
+        let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
+        let batches = Arc::<Batches>::default();
+        // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
+        connection.enable_http2_filters(Arc::clone(&batches));
+        let client = Client {
+            dispatcher: Arc::clone(&dispatcher),
+            principal: Principal::new(access, connection.certificate.clone()),
+            from: connection.from,
+            group: connection.options.group,
+            protocols: connection.options.protocols,
+            usage: dispatcher
+                .admission
+                .connections
+                .new_usage(holder(connection.from.ip())),
+            batches: Arc::clone(&batches),
+            chain: Arc::clone(&connection.chain),
+            is_tunnel: connection.is_tunnel,
+        };
+        let is_tunnel = client.is_tunnel;
+        if !is_tunnel {
+            let tenants = Arc::clone(&dispatcher.admission.tenants);
+            // Received frames are charged to the connection's balance.
+            connection.limit_frame_rate(Arc::clone(&client.usage.balance), tenants);
+        }
+        let access_lost = Arc::clone(&client.principal).access_lost();
+        // Completes when the client's certificate is revoked, if it was issued to a tenant (the clients of one group).
+        let revocation = match (&dispatcher.forwarder, &connection.certificate) {
+            (Some(forwarder), Some(certificate)) => forwarder.revocation(certificate),
+            _ => None,
+        };
+        let revocation = future::OptionFuture::from(revocation.map(Box::pin));
+        let monitor =
+            Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
+        let builder = if is_tunnel { &for_tunnels } else { &builder };
+        let mut stopping = stopping.clone();
+        // `Corked` buffers the connection's small writes, and `cork` sends them to the socket as larger ones.
+        let (connection, cork) = Corked::pair(connection);
+        // The futures are boxed to save memory. An async block would store each of them twice: once captured, and once pinned.
+        let http_connection = builder.serve_connection(TokioIo::new(connection), client);
+        let mut http_connection = Box::pin(http_connection.into_owned());
+        let (certificate_invalid, access_lost, monitor) = (
+            Box::pin(certificate_invalid),
+            Box::pin(access_lost),
+            Box::pin(monitor),
+        );
+        // `when_woken` polls these futures only after one of them has been woken, not on each poll of the connection.
+        let close_signal = when_woken(async move {
+            tokio::select! {
+                () = certificate_invalid => Closing::AccessLost("its certificate has expired, or is revoked"),
+                () = port_closed => Closing::AccessLost("its port no longer serves its group"),
+                () = access_lost => Closing::AccessLost("it has no name, or has lost a right"),
+                Some(()) = revocation => Closing::AccessLost("its tenant is deleted, or its credentials are revoked"),
+                close_reason = monitor, if !is_tunnel => Closing::ByMonitor(close_reason),
+                _ = stopping.changed() => Closing::NodeStopping,
+            }
+        });
+        let serving = async move {
+            let _slot = slot;
+            let ended = tokio::select! {
+                ended = http_connection.as_mut() => ended,
+                closing = close_signal => match closing {
+                    Closing::AccessLost(reason) => Err(reason.into()),
+                    Closing::ByMonitor(close_reason) => {
+                        if close_reason == CloseReason::Idle {
+                            http_connection.as_mut().graceful_shutdown();
+                            drop(tokio::time::timeout(limits.timeout, http_connection).await);
+                        }
+                        Err(close_reason.into())
+                    }
+                    Closing::NodeStopping => {
+                        http_connection.as_mut().graceful_shutdown();
+                        http_connection.await
+                    }
+                }
+            };
+            if let Err(error) = ended {
+                tracing::debug!(error, "a client's connection has failed");
+            }
+        };
+        // On each poll, `cork` flushes the buffered writes, and `batches` admits the next batch of frames.
+        clients.spawn(cork.drive(batches.drive(serving)));
+    }
+    drop((listener, tunnels));
+    drop(stopping);
+    stop.send_replace(());
+    while clients.join_next().await.is_some() {}
+}

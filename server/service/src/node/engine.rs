@@ -1,0 +1,72 @@
+//! Configures the engine of a starting node, and waits until its groups are ready for clients.
+//!
+//! The engine runs the groups on a few threads, the *shards*. The *event hub* tracks each local group from the engine's events.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use multiraft_engine::config::Config as EngineConfig;
+use multiraft_engine::host::Host;
+use multiraft_engine::raft::CommitNotice;
+use multiraft_engine::types::GroupId;
+use multiraft_kv::KvMachine;
+use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
+use multiraft_kv::command::FORMAT;
+use multiraft_logdb::LogDb;
+
+use crate::config::Config;
+use crate::config::memory::MemoryShares;
+use crate::tasks::log_size;
+
+/// How long a start waits for its groups to replay their logs.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Derives the engine's configuration from the node's settings and from its division of the memory.
+pub(super) fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares) -> EngineConfig {
+    let mut engine = EngineConfig::new(config.node);
+    engine.incarnation = log.incarnation();
+    engine.command_format = FORMAT;
+    engine.limits.proposal_bytes = MAX_LARGE_REQUEST_BYTES; // the node that receives a request enforces its own limit
+    engine.snapshot_entries = config.snapshot_entry_threshold;
+    engine.snapshot_bytes = log_size::threshold(config.snapshot_bytes, log);
+    engine.retain_entries = config.compaction_retain_entries;
+    engine.tick = config.heartbeat_period;
+    engine.queue_bytes = memory.proposals;
+    engine.entry_cache_bytes = memory.entry_cache;
+    engine.apply_bytes = memory.applying;
+    let ticks = config
+        .election_timeout
+        .as_nanos()
+        .div_ceil(config.heartbeat_period.as_nanos());
+    engine.limits.election_ticks = u32::try_from(ticks).unwrap_or(u32::MAX / 4);
+    // A leader with a stuck disk steps down after this time. The time is long, because no successor could be elected if the disks of
+    // all members are slow. The health checks transfer leadership earlier if another member is healthier.
+    engine.limits.stuck_disk_ticks = engine.limits.election_ticks.saturating_mul(4);
+    // Followers learn each new commit index at once, because clients may watch keys at a follower.
+    engine.limits.commit_notice = CommitNotice::AtOnce;
+    engine
+}
+
+/// Waits until the event hub knows each local group, and the groups have replayed their logs.
+///
+/// Clients may already wait at the port. etcd's clients treat an unknown group as a final error, which would end their watches.
+pub(super) async fn wait_for_groups(host: &Host<KvMachine>) {
+    // In each iteration of its loop, a shard responds to requests before it publishes its events. The first response may thus arrive
+    // before the events. The second response comes from a later iteration, which proves that the event hub has those events.
+    for _ in 0..2 {
+        host.status(&[]).await;
+    }
+    // After a crash, the stored state may be minutes old. No client should read it before the log is replayed.
+    // `behind` has the groups that have had unapplied entries in every poll so far. It is `None` before the first poll.
+    let (started_at, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
+    while behind.as_ref().is_none_or(|behind| !behind.is_empty())
+        && started_at.elapsed() < REPLAY_TIMEOUT
+    {
+        let groups = host.survey(&[]).await.into_iter();
+        let groups = groups.filter(|group| group.unapplied > 0 && !group.is_halted);
+        let was_behind =
+            |group: &GroupId| behind.as_ref().is_none_or(|behind| behind.contains(group));
+        behind = Some(groups.map(|group| group.group).filter(was_behind).collect());
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
