@@ -107,7 +107,8 @@ impl Shipper {
         }
         self.update_feeds(&mut tasks, &mut final_uploads);
         tasks.shutdown().await;
-        if timeout(FINAL_UPLOAD_TIMEOUT, self.upload_before_stop(final_uploads)).await != Ok(true) {
+        let is_complete = timeout(FINAL_UPLOAD_TIMEOUT, self.upload_before_stop(final_uploads)).await.unwrap_or(false);
+        if !is_complete {
             tracing::warn!("the node stops before the bucket has its last writes");
         }
     }
@@ -159,15 +160,14 @@ impl Shipper {
         led.retain(|group, _| is_eligible(group));
         let mut feeds = self.feeds.lock();
         feeds.retain(|group, RunningFeed { feed, task }| {
-            let continues = led.get(group) == Some(&feed.term);
-            if !continues {
-                task.abort();
+            if led.get(group) == Some(&feed.term) {
+                return true;
             }
-            if !continues && is_eligible(group) && self.records_feed.has_read_bucket() {
-                final_uploads
-                    .spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Trigger::Interval));
+            task.abort();
+            if is_eligible(group) && self.records_feed.has_read_bucket() {
+                final_uploads.spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Trigger::Interval));
             }
-            continues
+            false
         });
         (self.job_errors.lock())
             .retain(|(group, _), _| *group == WHOLE_NODE || feeds.contains_key(group));

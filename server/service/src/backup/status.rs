@@ -58,7 +58,7 @@ impl Shipper {
     /// Returns the worst lag and the errors of this node's uploads, for the web console and the metrics.
     pub fn status(&self) -> BackupStatus {
         let mut lags_and_errors: Vec<_> =
-            (self.feeds.lock().values().map(|it| it.feed.lag_and_error())).collect();
+            (self.feeds.lock().values().map(|running| running.feed.lag_and_error())).collect();
         lags_and_errors.push(self.records_feed.lag_and_error());
         let lag = lags_and_errors
             .iter()
@@ -102,17 +102,17 @@ pub(crate) fn register(shipper: Option<&Shipper>, registry: &mut Registry) {
     count(
         "gaps",
         "Times that revisions were compacted before their upload",
-        |it| it.gaps.get(),
+        |shipper| shipper.gaps.get(),
     );
-    count("failures", "Failed uploads, listings and deletions", |it| {
-        it.failures.get()
+    count("failures", "Failed uploads, listings and deletions", |shipper| {
+        shipper.failures.get()
     });
     count(
         "requests",
         "Requests to the bucket, without retries and further pages",
-        |it| it.bucket.requests.load(Ordering::Relaxed),
+        |shipper| shipper.bucket.requests.load(Ordering::Relaxed),
     );
-    count("uploaded_bytes", "Bytes of complete objects", |it| {
-        it.bucket.uploaded_bytes.load(Ordering::Relaxed)
+    count("uploaded_bytes", "Bytes of complete objects", |shipper| {
+        shipper.bucket.uploaded_bytes.load(Ordering::Relaxed)
     });
 }

@@ -20,10 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use multiraft_engine::error::ReadError;
 use multiraft_engine::host::{Host, Timeline};
 use multiraft_engine::raft::membership::{MemberRole, Membership};
-use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::compare::Attendance;
 use multiraft_kv::{ApplyOutcome, KvMachine, StoreError};
@@ -36,7 +34,7 @@ use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use rand::seq::IteratorRandom;
 
 use self::addresses::AddressBook;
-use self::errors::{no_state_error, propose_error, read_error};
+use self::errors::{propose_error, read_error};
 use self::health::Monitor;
 use self::health::attempts::Attempts;
 use self::lease_times::Batches;
@@ -212,24 +210,12 @@ impl Backend for HostBackend {
         }
         match self.events.standing(group) {
             Standing::Absent => Err(self.refine_unknown_group(BackendError::UnknownGroup(group))),
-            // A witness votes but stores no data. For a witness, `data_elsewhere` returns the members that the client should ask.
-            Standing::Witness | Standing::NoState => Err(match self.events.data_elsewhere(group) {
-                Some(members) => read_error(ReadError::Witness(members)),
-                // The replica has stopped because its log conflicts with those of its peers.
-                None if self.events.is_in_conflict(group) => {
-                    let (cause, remedy) =
-                        (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
-                    BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"))
-                }
-                None => no_state_error(group),
-            }),
+            Standing::Witness | Standing::NoState => Err(self.no_data_error(group)),
             // The replica has a state, and is either still catching up after its start, or has caught up.
             Standing::Replaying | Standing::Current => {
                 // "Fenced" is the engine's term for a node whose log or store has failed.
                 let has_storage_failed = self.host.metrics().fenced.get() != 0;
-                (!has_storage_failed)
-                    .then_some(FIRST_ENTRY)
-                    .ok_or(BackendError::Fenced)
+                if has_storage_failed { Err(BackendError::Fenced) } else { Ok(FIRST_ENTRY) }
             }
         }
     }

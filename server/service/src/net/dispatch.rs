@@ -99,11 +99,11 @@ pub(crate) struct Dispatcher<K> {
 }
 
 impl<K: DirectKvService> Dispatcher<K> {
-    /// Admits and starts a request. `json` is the gateway endpoint and the client's HTTP version, if the request came as JSON.
+    /// Admits and starts a request. `json` is set if the request came as JSON.
     fn dispatch(
         &self,
         mut request: Request<Incoming>,
-        json: Option<(&Endpoint, hyper::Version)>,
+        json: Option<JsonOrigin<'_>>,
         client: &Client<K>,
     ) -> ResponseFuture {
         let bearer = request.headers().get(header::AUTHORIZATION).cloned();
@@ -114,13 +114,6 @@ impl<K: DirectKvService> Dispatcher<K> {
         let (counted_call, resolved) = self.resolve_and_count(&mut request, method, &reservations);
         let timeout = convert::timeout(request.headers()).filter(|_| is_grpc_call);
         let is_node_api = matches!(method.kind, Kind::Node(_));
-        // The outcome decides how the call affects the connection's balance. A call for a group's data counts against that group's
-        // rate limit instead, unless its requests are a stream. An HTTP page gets `Failed` only because it has the same cost.
-        let outcome = match is_grpc_call {
-            true if method.is_data() && !method.has_request_stream() => Outcome::ChargedToGroup,
-            true => Outcome::ServedWithoutGroupCharge,
-            false => Outcome::Failed,
-        };
         // A call is retryable if its client's library repeats it on another connection after `REFUSED_STREAM`.
         let is_retryable =
             method.is_data() && json.is_none() && retries_refused_streams(request.headers());
@@ -134,7 +127,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         let admitted = identified.and_then(|()| {
             let target = self.target(&mut request, method, json.is_some(), client);
             let request = request.map(|body| match json {
-                Some((endpoint, version)) => {
+                Some(JsonOrigin { endpoint, version }) => {
                     Either::Right(endpoint.grpc_body(body, version, Arc::clone(&reservations)))
                 }
                 None => Either::Left(body),
@@ -177,13 +170,7 @@ impl<K: DirectKvService> Dispatcher<K> {
             Ok((request, Target::Refuse(status))) => {
                 drain_and_refuse(request, method, Arc::clone(&reservations), status)
             }
-            Err(status) => {
-                let mut refusal = status.into_http();
-                if !is_grpc_call {
-                    *refusal.status_mut() = StatusCode::TOO_MANY_REQUESTS;
-                }
-                Box::pin(async { Ok(refusal) })
-            }
+            Err(status) => refuse_unadmitted(status, is_grpc_call),
         };
         // A call from a peer does not wait for this node's startup, because the peer must learn at once that it is declined.
         let reply = if client.is_tunnel {
@@ -199,7 +186,7 @@ impl<K: DirectKvService> Dispatcher<K> {
             reservations: Some(reservations),
             deadline,
             is_node_api,
-            outcome,
+            outcome: outcome_on_success(method, is_grpc_call),
             is_refused_by_failed_node,
             is_retryable_once_started,
         }
@@ -298,6 +285,14 @@ impl<K: DirectKvService> Dispatcher<K> {
     }
 }
 
+/// The form in which a request has arrived, before the JSON gateway translated it into gRPC.
+#[derive(Clone, Copy)]
+struct JsonOrigin<'a> {
+    endpoint: &'a Endpoint,
+    /// The client's HTTP version.
+    version: hyper::Version,
+}
+
 /// Where a request is served.
 enum Target {
     Local,
@@ -307,6 +302,27 @@ enum Target {
     Forward(Arc<Forwarder>, (ForwardTarget, Protocol)),
     /// Nowhere: the request fails with this status.
     Refuse(Status),
+}
+
+/// Returns how a successful request affects its connection's balance. A call for a group's data counts against that group's rate limit
+/// instead, unless its requests are a stream.
+fn outcome_on_success(method: Method, is_grpc_call: bool) -> Outcome {
+    if !is_grpc_call {
+        Outcome::Failed // an HTTP page has the same cost as a failed call
+    } else if method.is_data() && !method.has_request_stream() {
+        Outcome::ChargedToGroup
+    } else {
+        Outcome::ServedWithoutGroupCharge
+    }
+}
+
+/// Returns the reply to a request that has failed its identification or its admission.
+fn refuse_unadmitted(status: Status, is_grpc_call: bool) -> Reply {
+    let mut refusal = status.into_http();
+    if !is_grpc_call {
+        *refusal.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+    }
+    Box::pin(async { Ok(refusal) })
 }
 
 /// Returns whether the client's library retries a refused stream by itself, as the official gRPC libraries do. A program may put

@@ -95,8 +95,8 @@ pub(crate) struct Forwarder {
     /// The service for the calls that other nodes make on their own behalf.
     pub peer_service: Router,
     has_peer_tls: bool,
-    /// The other nodes that store the data of any local group, and when they were listed.
-    members_of_all_groups: Mutex<Option<(Instant, Members)>>,
+    /// The nodes that store the data of the groups that this node knows but cannot serve, and when they were listed.
+    unserved_group_members: Mutex<Option<(Instant, Members)>>,
     /// A cache of the verified client certificate chains of recent calls from peers.
     verified_chains: Mutex<receive::VerifiedChains>,
 }
@@ -149,7 +149,7 @@ impl Forwarder {
     pub fn new(node: NodeParts, agent: Arc<Agent>) -> Arc<Self> {
         Arc::new(Self {
             has_peer_tls: node.transport.certificate().is_some(),
-            members_of_all_groups: Mutex::default(),
+            unserved_group_members: Mutex::default(),
             verified_chains: Mutex::default(),
             peer_service: agent.peer_service(),
             agent,

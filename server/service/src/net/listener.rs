@@ -161,14 +161,10 @@ impl Listener {
 
     /// Reserves a slot for a connection. A client is *anonymous* if the port asks for a certificate and the client presents none.
     /// Anonymous clients also count against a separate, smaller budget.
-    fn take_slot(
-        &self,
-        Connection {
-            from, certificate, ..
-        }: &Connection,
-    ) -> Option<ConnectionSlot> {
+    fn take_slot(&self, connection: &Connection) -> Option<ConnectionSlot> {
+        let from = connection.from;
         let is_anonymous =
-            certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
+            connection.certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
         let slot = self.slots.take(holder(from.ip()), is_anonymous);
         // `pass` suppresses frequent warnings, and returns the number of occurrences since the last logged one.
         if slot.is_none()

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use multiraft_engine::description::{Description, Standing};
-use multiraft_engine::host::{Host, Parts};
+use multiraft_engine::host::Parts;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::{GroupId, NodeId};
@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use tonic_health::ServingStatus;
 
 use super::background::{spawn_background, spawn_early_tasks};
-use super::engine::{engine_config, wait_for_groups};
+use super::engine::{engine_config, start_host, wait_for_groups};
 use super::network::{
     api_certificates, bind_transport, check_exposure, client_address, host_and_port,
 };
@@ -99,19 +99,7 @@ impl Node {
             connections: events.clone(),
         };
         let engine = engine_config(config, &log, &memory_shares);
-        // A group can be recovered by force after a lost quorum. A replica that the recovery has left out is an *outcast*.
-        // `keep_outcasts` makes the engine stop such a replica instead of deleting it.
-        let host = Arc::new(if settings.mode.member().is_some() {
-            // As in etcd, a wiped member does not rejoin by itself.
-            Host::start_without_rejoins(engine, host_parts)
-                .inspect(|host| records.keep_outcasts(host.supervision()))?
-        } else {
-            Host::start(engine, host_parts)
-                .inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
-        });
-        // A replica that must be discarded may hold the last copy of a write. With exports enabled, the engine keeps that replica until
-        // its data is saved to a file.
-        host.supervision().enable_exports();
+        let host = start_host(engine, host_parts, &settings, &records)?;
         wait_for_groups(&host).await;
         let backend = HostBackend::new(host.clone(), events.clone(), about.clone(), access, config);
         let backend = backend.with_node_parts(transport.clone(), records, &settings);

@@ -1,12 +1,14 @@
-//! Configures the engine of a starting node, and waits until its groups are ready for clients.
+//! Configures and starts the engine of a node, and waits until its groups are ready for clients.
 //!
 //! The engine runs the groups on a few threads, the *shards*. The *event hub* tracks each local group from the engine's events.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use multiraft_engine::error::StartError;
 use multiraft_engine::config::Config as EngineConfig;
-use multiraft_engine::host::Host;
+use multiraft_engine::host::{Host, Parts};
 use multiraft_engine::raft::CommitNotice;
 use multiraft_engine::types::GroupId;
 use multiraft_kv::KvMachine;
@@ -14,7 +16,8 @@ use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_kv::command::FORMAT;
 use multiraft_logdb::LogDb;
 
-use crate::config::Config;
+use crate::groups::records::LocalRecords;
+use crate::config::{Config, NodeSettings};
 use crate::config::memory::MemoryShares;
 use crate::tasks::log_size;
 
@@ -47,6 +50,22 @@ pub(super) fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares)
     engine
 }
 
+/// Starts the engine's host, and tells it which discarded replicas it must keep.
+pub(super) fn start_host(engine: EngineConfig, parts: Parts<KvMachine>, settings: &NodeSettings, records: &LocalRecords) -> Result<Arc<Host<KvMachine>>, StartError> {
+    // A group can be recovered by force after a lost quorum. A replica that the recovery has left out is an *outcast*.
+    // `keep_outcasts` makes the engine stop such a replica instead of deleting it.
+    let host = Arc::new(if settings.mode.member().is_some() {
+        // As in etcd, a wiped member does not rejoin by itself.
+        Host::start_without_rejoins(engine, parts).inspect(|host| records.keep_outcasts(host.supervision()))?
+    } else {
+        Host::start(engine, parts).inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
+    });
+    // A replica that must be discarded may hold the last copy of a write. With exports enabled, the engine keeps that replica until
+    // its data is saved to a file.
+    host.supervision().enable_exports();
+    Ok(host)
+}
+
 /// Waits until the event hub knows each local group, and the groups have replayed their logs.
 ///
 /// Clients may already wait at the port. etcd's clients treat an unknown group as a final error, which would end their watches.
@@ -57,16 +76,22 @@ pub(super) async fn wait_for_groups(host: &Host<KvMachine>) {
         host.status(&[]).await;
     }
     // After a crash, the stored state may be minutes old. No client should read it before the log is replayed.
-    // `behind` has the groups that have had unapplied entries in every poll so far. It is `None` before the first poll.
-    let (started_at, mut behind) = (Instant::now(), None::<BTreeSet<GroupId>>);
-    while behind.as_ref().is_none_or(|behind| !behind.is_empty())
-        && started_at.elapsed() < REPLAY_TIMEOUT
-    {
-        let groups = host.survey(&[]).await.into_iter();
-        let groups = groups.filter(|group| group.unapplied > 0 && !group.is_halted);
-        let was_behind =
-            |group: &GroupId| behind.as_ref().is_none_or(|behind| behind.contains(group));
-        behind = Some(groups.map(|group| group.group).filter(was_behind).collect());
+    let started_at = Instant::now();
+    let mut behind = groups_with_unapplied_entries(host).await;
+    loop {
         tokio::time::sleep(Duration::from_millis(5)).await;
+        if behind.is_empty() || started_at.elapsed() >= REPLAY_TIMEOUT {
+            return;
+        }
+        // A group that has caught up once is not waited for again.
+        let behind_now = groups_with_unapplied_entries(host).await;
+        behind.retain(|group| behind_now.contains(group));
     }
+}
+
+/// Returns the groups that have unapplied entries and are not halted.
+async fn groups_with_unapplied_entries(host: &Host<KvMachine>) -> BTreeSet<GroupId> {
+    let replicas = host.survey(&[]).await.into_iter();
+    let behind = replicas.filter(|replica| replica.unapplied > 0 && !replica.is_halted);
+    behind.map(|replica| replica.group).collect()
 }

@@ -39,14 +39,10 @@ pub(super) fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeErr
         .tls
         .as_ref()
         .is_some_and(|tls| tls.authority.is_some());
+    let may_be_exposed = requires_certificates || config.insecure_clients;
+    let is_exposed = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
     match api.local_addr() {
-        Ok(address)
-            if !requires_certificates
-                && !config.insecure_clients
-                && !address.ip().to_canonical().is_loopback() =>
-        {
-            Err(NodeError::OpenApi { address })
-        }
+        Ok(address) if is_exposed(address) && !may_be_exposed => Err(NodeError::OpenApi { address }),
         Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -54,16 +54,17 @@ impl Feed {
             if Instant::now() < next_base_at && !self.slices_are_blocked.load(SeqCst) {
                 continue;
             }
-            let pause;
-            (failures, pause) = match self
-                .run_round(shipper, RoundKind::MayUploadBase, Interval)
-                .await
-            {
+            let outcome = self.run_round(shipper, RoundKind::MayUploadBase, Interval).await;
+            let pause = match outcome {
                 Ok(Outcome::ShippedBase { upload_time, .. }) => {
-                    (0, BASE_PAUSE_FACTOR * upload_time)
+                    failures = 0;
+                    BASE_PAUSE_FACTOR * upload_time
                 }
                 Ok(_) => continue,
-                Err(_) => (failures + 1, shipper.backoff(failures + 1)),
+                Err(_) => {
+                    failures += 1;
+                    shipper.backoff(failures)
+                }
             };
             next_base_at = Instant::now() + pause;
             // The sleep is capped, so that blocked slices do not wait for the whole pause. For other wake-ups, the check of

@@ -42,12 +42,8 @@ impl Feed {
         };
         let progress = Arc::clone(&self.progress).lock_owned().await;
         let (now, version) = (Time::now(), machine.version_now(self.group));
-        // The round can be skipped if the bucket has the current state (`is_uploaded`), and no other work is due (`is_idle`).
-        // `behind_since` is set until a round has confirmed that the bucket is up to date.
         let is_uploaded = progress.version.is_some() && progress.version == version;
-        let is_idle = kind == RoundKind::SliceOnly
-            && !(self.needs_listing.load(SeqCst) || self.has_failed_base.load(SeqCst))
-            && self.marks.lock().behind_since().is_none();
+        let is_idle = kind == RoundKind::SliceOnly && !self.has_work_due();
         match progress.position.filter(|_| is_uploaded) {
             Some(position) if is_idle => {
                 // The node periodically uploads a status object, its backup heartbeat. The next heartbeat will state ("claim") that
@@ -70,6 +66,14 @@ impl Feed {
             outcome
         });
         round.await
+    }
+
+    /// Whether a round is needed even if the bucket has the group's current state.
+    fn has_work_due(&self) -> bool {
+        self.needs_listing.load(SeqCst)
+            || self.has_failed_base.load(SeqCst)
+            // `behind_since` is set until a round has confirmed that the bucket is up to date.
+            || self.marks.lock().behind_since().is_some()
     }
 
     /// Stores or clears the feed's error. A failure also forces a new listing, and corrupt local data is reported to the host.

@@ -31,13 +31,8 @@ impl Feed {
         trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let is_beginning_chain = self.is_beginning_chain.load(SeqCst);
-        let last_object = progress.position.and_then(|position| position.last);
-        // The bucket is listed if a listing was requested, or if the chain's last object is missing. The listing is postponed while
-        // the chain's first base is being uploaded.
-        if !is_beginning_chain
-            && (self.needs_listing.swap(false, SeqCst)
-                || last_object.is_some_and(|it| archive.has_vanished(it)))
-        {
+        // The listing is postponed while the chain's first base is being uploaded.
+        if !is_beginning_chain && self.take_listing_due(archive, progress.position) {
             let listing = self.list(shipper, archive, &mut progress, kind);
             // The next round repeats a listing that has failed or is incomplete.
             if !matches!(listing, Ok(Listing::Complete)) {
@@ -91,6 +86,12 @@ impl Feed {
         Ok(Outcome::Shipped(position.revision))
     }
 
+    /// Returns whether a listing was requested, or the chain's last object is missing. Clears the request.
+    fn take_listing_due(&self, archive: &Archive, position: Option<Position>) -> bool {
+        let last_object = position.and_then(|position| position.last);
+        self.needs_listing.swap(false, SeqCst) || last_object.is_some_and(|object| archive.has_vanished(object))
+    }
+
     /// Begins a new chain with a base, because no slice can continue the previous chain.
     ///
     /// Later slices continue from the base's cut without waiting for its upload. Otherwise:
@@ -106,7 +107,7 @@ impl Feed {
     ) -> Result<Outcome, Error> {
         let previous_end = progress
             .position
-            .map(|it| it.revision)
+            .map(|position| position.revision)
             .or(progress.unproven_end);
         let position = shipment.base_position();
         progress.advance_to(position, shipment);
@@ -117,7 +118,7 @@ impl Feed {
         self.is_beginning_chain.store(false, SeqCst);
         let outcome = outcome?;
         // The revisions between the previous chain's end and the compaction point are in no object, and can never be restored.
-        if let Some(previous_end) = previous_end.filter(|it| it + 1 < shipment.cut.compacted()) {
+        if let Some(previous_end) = previous_end.filter(|end| end + 1 < shipment.cut.compacted()) {
             shipper.gaps.inc();
             tracing::warn!(group = %self.group, after = previous_end, before = shipment.cut.compacted(), "the backup has a gap");
         }

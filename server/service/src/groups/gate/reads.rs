@@ -85,11 +85,11 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         ask: impl Fn(&KvMachine, &Credentials) -> Result<T, KvError> + Clone + Send + 'static,
     ) -> Result<T, Status> {
-        let ask = || {
+        let attempt = || {
             let (from, ask) = (from.clone(), ask.clone());
             self.ask_on(lane, group, move |machine| ask(machine, &from))
         };
-        self.retry_if_unknown_token(group, ask).await
+        self.retry_if_unknown_token(group, attempt).await
     }
 
     /// Runs a query, and repeats it after a read barrier if the token is unknown.
@@ -187,10 +187,11 @@ impl<B: Backend> Gate<B> {
                     .and_then(|shared| shared.lock().take());
                 // `partial` accounts for the memory of the response while that response grows.
                 let mut partial = reserved.unwrap_or_else(|| budget.begin_read(group));
-                match read(machine, from, &mut |bytes| {
+                let mut may_grow_by = |bytes| {
                     let is_client_waiting = weak_reservation.strong_count() > 0;
                     is_client_waiting && partial.add(bytes)
-                }) {
+                };
+                match read(machine, from, &mut may_grow_by) {
                     // The callback has stopped the read. `wanted` is the size to reserve for a retry, or `None` if no budget suffices.
                     Err(KvError::Interrupted) => Ok(match partial.wanted() {
                         Some(bytes) => ReadAttempt::NeedsMemory(bytes),
@@ -209,9 +210,9 @@ impl<B: Backend> Gate<B> {
                 ReadAttempt::NeedsMemory(bytes) => bytes,
                 ReadAttempt::TooLarge(refusal) => return Err(refusal),
             };
-            let reservation =
+            let memory_wait =
                 tokio::time::timeout_at(deadline, responses.wait_for(group, wanted_bytes));
-            let reservation = Box::pin(reservation)
+            let reservation = Box::pin(memory_wait)
                 .await
                 .map_err(|_| BackendError::Busy)??;
             *next_reservation.lock() = Some(reservation);

@@ -11,6 +11,8 @@ use multiraft_kv::machine::IndexPin;
 use multiraft_kv::{Credentials, Refusal, Response};
 use tonic::{Code, Status};
 
+use crate::admission::Permit;
+use super::work::ExpensivePermit;
 use super::Gate;
 use super::counting::PendingWrite;
 use super::permits::classify;
@@ -52,22 +54,7 @@ impl<B: Backend> Gate<B> {
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
-        // The cost of some requests depends on the group's state, such as the number of keys in a range. `reach` returns that part
-        // of the request, or `None` for a cheap request. `charge_work` estimates the cost, and charges it to the rate limit. For a
-        // high cost it also waits for `expensive_permit`, which limits how many expensive requests run at once.
-        let expensive_permit = match self.backend.machine().reach(group, &request) {
-            Some(reach) => {
-                Box::pin(self.check_permission_before_charge(group, from, &request)).await?;
-                // `PendingWrite` counts a write in the metrics. The estimate may wait for a read barrier, which fails with
-                // `Unavailable` in a group without a quorum. Only that error counts as a failed proposal.
-                let pending = PendingWrite::begin(self, group);
-                let charged = Box::pin(self.charge_work(group, &permit, &reach)).await;
-                let error = charged.as_ref().err();
-                pending.end(error.filter(|status| status.code() == Code::Unavailable));
-                charged?
-            }
-            None => None,
-        };
+        let expensive_permit = self.charge_estimated_work(group, from, &request, &permit).await?;
         if expensive_permit.is_some() {
             self.check_space(group, &request)?; // other requests may have filled the group during the wait
         }
@@ -95,10 +82,9 @@ impl<B: Backend> Gate<B> {
             outcome
         };
         let mut outcome = propose(command.clone()).await?;
-        if let Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)) =
-            outcome.result
-            && !matches!(from, Credentials::None)
-        {
+        let is_caller_outdated = matches!(outcome.result, Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)));
+        let has_credentials = !matches!(from, Credentials::None);
+        if is_caller_outdated && has_credentials {
             // The group's access rules changed after `caller` was looked up, so the command was refused and has had no effect.
             // This node has now applied the new rules. It therefore identifies the sender again, and repeats the proposal.
             let caller = self.caller(group, from).await?;
@@ -115,6 +101,23 @@ impl<B: Backend> Gate<B> {
         self.sign_for(group, response.header());
         permit.succeed(response.encoded_len());
         Ok(response)
+    }
+
+    /// Charges a request whose cost depends on the group's state, such as the number of keys in a range, to the rate limit.
+    /// For a high cost it also waits for a permit, which limits how many expensive requests run at once.
+    async fn charge_estimated_work(&self, group: GroupId, from: &Credentials, request: &command::Request, permit: &Permit<'_>) -> Result<ExpensivePermit, Status> {
+        // `reach` is the part of the request on which that cost depends. A cheap request has none.
+        let Some(reach) = self.backend.machine().reach(group, request) else {
+            return Ok(None);
+        };
+        Box::pin(self.check_permission_before_charge(group, from, request)).await?;
+        // `PendingWrite` counts a write in the metrics. The estimate may wait for a read barrier, which fails with `Unavailable` in a
+        // group without a quorum. Only that error counts as a failed proposal.
+        let pending = PendingWrite::begin(self, group);
+        let charged = Box::pin(self.charge_work(group, permit, &reach)).await;
+        let error = charged.as_ref().err();
+        pending.end(error.filter(|status| status.code() == Code::Unavailable));
+        charged
     }
 
     /// Loads a group, and returns whether etcd's CORRUPT alarm is raised for this member of it.

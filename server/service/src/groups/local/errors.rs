@@ -2,6 +2,7 @@
 //!
 //! The *directory* is the group that lists the cluster's nodes and groups. Its record shows whether a group exists on other nodes.
 
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::types::GroupId;
@@ -19,6 +20,20 @@ impl HostBackend {
         is_live_in_directory.unwrap_or_else(|| self.events.is_elsewhere(group))
     }
 
+    /// Returns the error for a read at a local replica that has no data.
+    pub(super) fn no_data_error(&self, group: GroupId) -> BackendError {
+        // A witness votes but stores no data. For a witness, `data_elsewhere` returns the members that the client should ask.
+        if let Some(members) = self.events.data_elsewhere(group) {
+            return read_error(ReadError::Witness(members));
+        }
+        // The replica has stopped because its log conflicts with those of its peers.
+        if self.events.is_in_conflict(group) {
+            let (cause, remedy) = (Withdrawal::Conflict.cause(), Withdrawal::Conflict.remedy());
+            return BackendError::Unavailable(format!("group {group}: {cause}. {remedy}"));
+        }
+        no_state_error(group)
+    }
+
     /// Turns `UnknownGroup` into `Elsewhere` if the group is known to exist on other nodes.
     pub(super) fn refine_unknown_group(&self, error: BackendError) -> BackendError {
         match error {
@@ -31,7 +46,7 @@ impl HostBackend {
 }
 
 /// Returns the error of a replica that has no usable state.
-pub(super) fn no_state_error(group: GroupId) -> BackendError {
+fn no_state_error(group: GroupId) -> BackendError {
     BackendError::Unavailable(format!(
         "group {group} has no usable state on this node: it is damaged, missing or still being restored; ask another \
          node, or import a backup if no other member has it (`multiraft group status {group}` shows the cause)"

@@ -17,7 +17,7 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 
 use super::response_future::ResponseFuture;
-use super::{DirectKvService, Dispatcher};
+use super::{DirectKvService, Dispatcher, JsonOrigin};
 use crate::access::Principal;
 use crate::admission::connection::{ConnectionUsage, OpenCall};
 use crate::admission::pacing::Batches;
@@ -91,29 +91,27 @@ impl<K: DirectKvService> Client<K> {
             }));
         }
         let version = request.version();
-        // `None`: the request is not for the JSON gateway. `Some(Ok)`: its gateway endpoint. `Some(Err)`: the request is refused.
-        let endpoint = if self.protocols.excludes(&request) {
-            Some(Err(Status::not_found("Not Found")))
-        } else {
-            gateway::translate(&mut request)
+        if self.protocols.excludes(&request) {
+            return self.refuse(&Status::not_found("Not Found"));
+        }
+        let Some(translated) = gateway::translate(&mut request) else {
+            return future::Either::Left(self.dispatcher.dispatch(request, None, self));
         };
-        future::Either::Right(match endpoint {
-            None => return future::Either::Left(self.dispatcher.dispatch(request, None, self)),
-            Some(Ok(endpoint)) => {
-                let reply = self
-                    .dispatcher
-                    .dispatch(request, Some((endpoint, version)), self);
-                Box::pin(async { Ok(endpoint.respond(reply.await?).await) })
+        match translated {
+            Ok(endpoint) => {
+                let json = JsonOrigin { endpoint, version };
+                let reply = self.dispatcher.dispatch(request, Some(json), self);
+                future::Either::Right(Box::pin(async { Ok(endpoint.respond(reply.await?).await) }))
             }
-            Some(Err(status)) => {
-                // The refusal is charged to the connection like a call.
-                let is_stream = false;
-                let refusal = self
-                    .usage
-                    .open(Method::non_grpc())
-                    .follow(gateway::failure(&status, is_stream));
-                Box::pin(future::ok(refusal))
-            }
-        })
+            Err(status) => self.refuse(&status),
+        }
+    }
+
+    /// Responds with an error in the JSON gateway's format. The refusal is charged to the connection like a call.
+    fn refuse(&self, status: &Status) -> Responding {
+        let is_stream = false;
+        let call = self.usage.open(Method::non_grpc());
+        let refusal = call.follow(gateway::failure(status, is_stream));
+        future::Either::Right(Box::pin(future::ok(refusal)))
     }
 }

@@ -15,6 +15,7 @@ use multiraft_transport::woken::when_woken;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::admission::ConnectionSlot;
 use super::client::Client;
 use super::{DirectKvService, Dispatcher};
 use crate::access::Principal;
@@ -22,7 +23,7 @@ use crate::admission::connection::CloseReason;
 use crate::admission::pacing::{BATCH_FRAMES, Batches};
 use crate::net::cork::Corked;
 use crate::net::forward::Forwarder;
-use crate::net::listener::Listener;
+use crate::net::listener::{Connection, Listener};
 
 /// The idle time after which a client is sent an HTTP/2 ping.
 const KEEPALIVE: Duration = Duration::from_secs(60);
@@ -78,8 +79,7 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     dispatcher: Dispatcher<K>,
     shutdown: impl Future<Output = ()>,
 ) {
-    let limits = dispatcher.admission.limits;
-    let builder = client_builder(limits.concurrent_streams);
+    let for_clients = client_builder(dispatcher.admission.limits.concurrent_streams);
     let for_tunnels = tunnel_builder();
     let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
     let dispatcher = Arc::new(dispatcher);
@@ -88,100 +88,106 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
     let mut clients = JoinSet::new(); // aborting this task aborts all connections
     loop {
         // A client's connection holds a `slot` of the listener's connection limit. A tunnel holds none.
-        let (mut connection, slot) = tokio::select! {
+        let (connection, slot) = tokio::select! {
             () = &mut shutdown => break,
             Some(_) = clients.join_next() => continue,
             (connection, slot) = listener.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        // Five futures each complete when the connection must be closed: `certificate_invalid`, `port_closed`, `access_lost`,
-        // `revocation` and `monitor`. `close_signal`, below, combines them with the node's shutdown.
-        let certificate_invalid = listener.certificate_invalid(&connection);
-        let port_closed = Box::pin(connection.options.closed());
-        let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
-        let batches = Arc::<Batches>::default();
-        // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
-        connection.enable_http2_filters(Arc::clone(&batches));
-        let client = Client {
-            dispatcher: Arc::clone(&dispatcher),
-            principal: Principal::new(access, connection.certificate.clone()),
-            from: connection.from,
-            group: connection.options.group,
-            protocols: connection.options.protocols,
-            usage: dispatcher
-                .admission
-                .connections
-                .new_usage(holder(connection.from.ip())),
-            batches: Arc::clone(&batches),
-            chain: Arc::clone(&connection.chain),
-            is_tunnel: connection.is_tunnel,
-        };
-        let is_tunnel = client.is_tunnel;
-        if !is_tunnel {
-            let tenants = Arc::clone(&dispatcher.admission.tenants);
-            // Received frames are charged to the connection's balance.
-            connection.limit_frame_rate(Arc::clone(&client.usage.balance), tenants);
-        }
-        let access_lost = Arc::clone(&client.principal).access_lost();
-        // Completes when the client's certificate is revoked, if it was issued to a tenant (the clients of one group).
-        let revocation = match (&dispatcher.forwarder, &connection.certificate) {
-            (Some(forwarder), Some(certificate)) => forwarder.revocation(certificate),
-            _ => None,
-        };
-        let revocation = future::OptionFuture::from(revocation.map(Box::pin));
-        let monitor =
-            Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
-        let builder = if is_tunnel { &for_tunnels } else { &builder };
-        let mut stopping = stopping.clone();
-        // `Corked` buffers the connection's small writes, and `cork` sends them to the socket as larger ones.
-        let (connection, cork) = Corked::pair(connection);
-        // The futures are boxed to save memory. An async block would store each of them twice: once captured, and once pinned.
-        let http_connection = builder.serve_connection(TokioIo::new(connection), client);
-        let mut http_connection = Box::pin(http_connection.into_owned());
-        let (certificate_invalid, access_lost, monitor) = (
-            Box::pin(certificate_invalid),
-            Box::pin(access_lost),
-            Box::pin(monitor),
-        );
-        // `when_woken` polls these futures only after one of them has been woken, not on each poll of the connection.
-        let close_signal = when_woken(async move {
-            tokio::select! {
-                () = certificate_invalid => Closing::AccessLost("its certificate has expired, or is revoked"),
-                () = port_closed => Closing::AccessLost("its port no longer serves its group"),
-                () = access_lost => Closing::AccessLost("it has no name, or has lost a right"),
-                Some(()) = revocation => Closing::AccessLost("its tenant is deleted, or its credentials are revoked"),
-                close_reason = monitor, if !is_tunnel => Closing::ByMonitor(close_reason),
-                _ = stopping.changed() => Closing::NodeStopping,
-            }
-        });
-        let serving = async move {
-            let _slot = slot;
-            let ended = tokio::select! {
-                ended = http_connection.as_mut() => ended,
-                closing = close_signal => match closing {
-                    Closing::AccessLost(reason) => Err(reason.into()),
-                    Closing::ByMonitor(close_reason) => {
-                        if close_reason == CloseReason::Idle {
-                            http_connection.as_mut().graceful_shutdown();
-                            drop(tokio::time::timeout(limits.timeout, http_connection).await);
-                        }
-                        Err(close_reason.into())
-                    }
-                    Closing::NodeStopping => {
-                        http_connection.as_mut().graceful_shutdown();
-                        http_connection.await
-                    }
-                }
-            };
-            if let Err(error) = ended {
-                tracing::debug!(error, "a client's connection has failed");
-            }
-        };
-        // On each poll, `cork` flushes the buffered writes, and `batches` admits the next batch of frames.
-        clients.spawn(cork.drive(batches.drive(serving)));
+        let builder = if connection.is_tunnel { &for_tunnels } else { &for_clients };
+        spawn_connection(&mut clients, connection, slot, builder, &listener, &dispatcher, stopping.clone());
     }
     drop((listener, tunnels));
     drop(stopping);
     stop.send_replace(());
     while clients.join_next().await.is_some() {}
+}
+
+/// Spawns the task that serves one connection. The task holds `slot` until the connection ends.
+fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(tasks: &mut JoinSet<()>, mut connection: Connection, slot: Option<ConnectionSlot>,
+    builder: &Builder<TokioExecutor>, listener: &Listener, dispatcher: &Arc<Dispatcher<K>>, mut stopping: watch::Receiver<()>) {
+    let limits = dispatcher.admission.limits;
+    // Five futures each complete when the connection must be closed: `certificate_invalid`, `port_closed`, `access_lost`,
+    // `revocation` and `monitor`. `close_signal`, below, combines them with the node's shutdown.
+    let certificate_invalid = listener.certificate_invalid(&connection);
+    let port_closed = Box::pin(connection.options.closed());
+    let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
+    let batches = Arc::<Batches>::default();
+    // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
+    connection.enable_http2_filters(Arc::clone(&batches));
+    let client = Client {
+        dispatcher: Arc::clone(dispatcher),
+        principal: Principal::new(access, connection.certificate.clone()),
+        from: connection.from,
+        group: connection.options.group,
+        protocols: connection.options.protocols,
+        usage: dispatcher
+            .admission
+            .connections
+            .new_usage(holder(connection.from.ip())),
+        batches: Arc::clone(&batches),
+        chain: Arc::clone(&connection.chain),
+        is_tunnel: connection.is_tunnel,
+    };
+    let is_tunnel = client.is_tunnel;
+    if !is_tunnel {
+        let tenants = Arc::clone(&dispatcher.admission.tenants);
+        // Received frames are charged to the connection's balance.
+        connection.limit_frame_rate(Arc::clone(&client.usage.balance), tenants);
+    }
+    let access_lost = Arc::clone(&client.principal).access_lost();
+    // Completes when the client's certificate is revoked, if it was issued to a tenant (the clients of one group).
+    let revocation = match (&dispatcher.forwarder, &connection.certificate) {
+        (Some(forwarder), Some(certificate)) => forwarder.revocation(certificate),
+        _ => None,
+    };
+    let revocation = future::OptionFuture::from(revocation.map(Box::pin));
+    let monitor =
+        Arc::clone(&client.usage).monitor(limits.timeout, Arc::clone(&connection.written));
+    // `Corked` buffers the connection's small writes, and `cork` sends them to the socket as larger ones.
+    let (connection, cork) = Corked::pair(connection);
+    // The futures are boxed to save memory. An async block would store each of them twice: once captured, and once pinned.
+    let http_connection = builder.serve_connection(TokioIo::new(connection), client);
+    let mut http_connection = Box::pin(http_connection.into_owned());
+    let (certificate_invalid, access_lost, monitor) = (
+        Box::pin(certificate_invalid),
+        Box::pin(access_lost),
+        Box::pin(monitor),
+    );
+    // `when_woken` polls these futures only after one of them has been woken, not on each poll of the connection.
+    let close_signal = when_woken(async move {
+        tokio::select! {
+            () = certificate_invalid => Closing::AccessLost("its certificate has expired, or is revoked"),
+            () = port_closed => Closing::AccessLost("its port no longer serves its group"),
+            () = access_lost => Closing::AccessLost("it has no name, or has lost a right"),
+            Some(()) = revocation => Closing::AccessLost("its tenant is deleted, or its credentials are revoked"),
+            close_reason = monitor, if !is_tunnel => Closing::ByMonitor(close_reason),
+            _ = stopping.changed() => Closing::NodeStopping,
+        }
+    });
+    let serving = async move {
+        let _slot = slot;
+        let ended = tokio::select! {
+            ended = http_connection.as_mut() => ended,
+            closing = close_signal => match closing {
+                Closing::AccessLost(reason) => Err(reason.into()),
+                Closing::ByMonitor(close_reason) => {
+                    if close_reason == CloseReason::Idle {
+                        http_connection.as_mut().graceful_shutdown();
+                        drop(tokio::time::timeout(limits.timeout, http_connection).await);
+                    }
+                    Err(close_reason.into())
+                }
+                Closing::NodeStopping => {
+                    http_connection.as_mut().graceful_shutdown();
+                    http_connection.await
+                }
+            }
+        };
+        if let Err(error) = ended {
+            tracing::debug!(error, "a client's connection has failed");
+        }
+    };
+    // On each poll, `cork` flushes the buffered writes, and `batches` admits the next batch of frames.
+    tasks.spawn(cork.drive(batches.drive(serving)));
 }

@@ -67,7 +67,7 @@ impl Forwarder {
     /// Returns the nodes that store the data of the groups that this node knows but cannot serve. This node has left such a group, or
     /// its replica is a witness (a voter without data), has no state, or is still catching up.
     fn members_of_unserved_groups(&self) -> Members {
-        let mut cache = self.members_of_all_groups.lock();
+        let mut cache = self.unserved_group_members.lock();
         cache.take_if(|(listed_at, _)| listed_at.elapsed() > MEMBER_CACHE_TTL);
         let (_, members) = cache.get_or_insert_with(|| {
             (

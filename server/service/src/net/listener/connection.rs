@@ -164,9 +164,10 @@ pub(super) async fn handshake(
         Some(acceptor) => {
             let stream = acceptor.accept(socket).await;
             let stream = stream.inspect_err(|error| log_refusal(from, error))?;
+            let (_, tls_session) = stream.get_ref();
             // Keep only the client's certificate and its possible issuers.
             let chain =
-                without_unrelated(stream.get_ref().1.peer_certificates().unwrap_or_default());
+                without_unrelated(tls_session.peer_certificates().unwrap_or_default());
             (Box::new(stream), chain)
         }
     };

@@ -24,8 +24,8 @@ const ENCODING_COPIES: usize = 2;
 /// Upper bound for the random delay of a session whose group has exhausted its response budget.
 const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The outcome of reading changes from the store.
-enum StoreRead {
+/// The outcome of reading changes from the history.
+enum HistoryRead {
     /// The changes, or the compaction revision if the first requested revision is compacted.
     Done(Result<Changes, CompactedAt>),
     /// The response budget cannot hold the changes.
@@ -55,26 +55,22 @@ impl<B: Backend> Session<B> {
                 .map_or(most_behind, |(_, watcher)| watcher.next);
             has_advanced = self.send_from(most_behind).await?;
             // The first send may already have advanced the watchers at `least_behind`.
-            if least_behind != most_behind
-                && self
-                    .watchers
-                    .active(least_behind, least_behind)
-                    .next()
-                    .is_some()
-            {
+            if least_behind != most_behind && self.has_active_between(least_behind, least_behind) {
                 has_advanced |= self.send_from(least_behind).await?;
             }
         }
-        let is_behind = self.watchers.active(i64::MIN, position).next().is_some();
-        if !is_behind
-            && self
-                .progress_request
-                .is_some_and(|revision| revision <= position)
-        {
+        let is_behind = self.has_active_between(i64::MIN, position);
+        let is_progress_due = self.progress_request.is_some_and(|revision| revision <= position);
+        if is_progress_due && !is_behind {
             self.respond_to_progress_request().await?;
         }
         self.watchers.wait_at_dispatcher();
         Ok(is_behind && has_advanced)
+    }
+
+    /// Whether any active watcher has its `next` in `first..=last`.
+    fn has_active_between(&self, first: i64, last: i64) -> bool {
+        self.watchers.active(first, last).next().is_some()
     }
 
     /// Sends one chunk of changes, starting at revision `from`, to the active watchers. If the response budget is exhausted, this
@@ -82,61 +78,59 @@ impl<B: Backend> Session<B> {
     ///
     /// Returns false only if the replica does not have revision `from` yet, so that an immediate retry would be useless.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
-        let group = self.group;
         // A new watcher that starts at a past revision needs the *compaction check*: it must be cancelled if that revision is
         // compacted. Any other watcher may continue with compacted changes, as long as they are still in memory.
         let needs_compaction_check = self
             .watchers
             .active(from, from)
             .any(|(_, watcher)| watcher.needs_compaction_check);
-        let machine = self.gate.backend().machine();
-        // `changes_now` reads with the compaction check, and `rest_now` without it.
-        let from_memory = if needs_compaction_check {
-            machine.changes_now(group, from)
-        } else {
-            machine.rest_now(group, from)
-        };
-        let read = if let Some(read) = from_memory {
-            read
-        } else if self.is_budget_exhausted
-            && self
-                .gate
-                .answers()
-                .room_for(group, ENCODING_COPIES * CHUNK_BYTES)
-                .is_none()
-        {
-            // The budget has refused the last events, and still cannot hold a full chunk. The read of the store is postponed.
-            self.wait_for_budget().await?;
-            return Ok(true);
-        } else {
-            match self.read_store(from, needs_compaction_check).await {
-                Ok(StoreRead::Done(read)) => read,
-                Ok(StoreRead::BudgetExhausted) => {
-                    self.is_budget_exhausted = true;
-                    self.wait_for_budget().await?;
-                    return Ok(true);
-                }
-                Err(status) => return self.end(status).await.map(|()| false), // `end` always fails, so `false` is unused
-            }
+        let read = match self.read_history(from, needs_compaction_check).await {
+            Ok(read) => read,
+            Err(status) => return self.end(status).await.map(|()| false), // `end` always fails, so `false` is unused
         };
         match read {
-            Ok(changes) => {
+            HistoryRead::Done(Ok(changes)) => {
                 let has_advanced = changes.next > from;
                 let has_sent_all = self.send_changes(from, changes).await?;
-                self.is_budget_exhausted = !has_sent_all;
-                if self.is_budget_exhausted {
-                    self.wait_for_budget().await?;
-                    Ok(true)
-                } else {
-                    Ok(has_advanced)
+                if has_sent_all {
+                    self.is_budget_exhausted = false;
+                    return Ok(has_advanced);
                 }
             }
-            Err(CompactedAt(compacted)) => {
-                self.cancel_compacted(from, needs_compaction_check, compacted)
-                    .await?;
-                Ok(true)
+            HistoryRead::Done(Err(CompactedAt(compacted))) => {
+                self.cancel_compacted(from, needs_compaction_check, compacted).await?;
+                return Ok(true);
             }
+            HistoryRead::BudgetExhausted => {}
         }
+        // The budget has refused either the read or some of the events.
+        self.is_budget_exhausted = true;
+        self.wait_for_budget().await?;
+        Ok(true)
+    }
+
+    /// Reads one chunk of changes from memory, or else from the store.
+    async fn read_history(&mut self, from: i64, needs_compaction_check: bool) -> Result<HistoryRead, Status> {
+        let machine = self.gate.backend().machine();
+        // `changes_now` reads with the compaction check, and `rest_now` without it. Both read only memory.
+        let from_memory = if needs_compaction_check {
+            machine.changes_now(self.group, from)
+        } else {
+            machine.rest_now(self.group, from)
+        };
+        if let Some(read) = from_memory {
+            return Ok(HistoryRead::Done(read));
+        }
+        // After the budget has refused events, the store is not read until a full chunk fits.
+        if self.is_budget_exhausted && !self.has_room_for_chunk() {
+            return Ok(HistoryRead::BudgetExhausted);
+        }
+        self.read_store(from, needs_compaction_check).await
+    }
+
+    fn has_room_for_chunk(&self) -> bool {
+        let budget = self.gate.answers();
+        budget.room_for(self.group, ENCODING_COPIES * CHUNK_BYTES).is_some()
     }
 
     /// Reads the changes in the ranges of the active watchers from the store.
@@ -144,7 +138,7 @@ impl<B: Backend> Session<B> {
         &mut self,
         from: i64,
         needs_compaction_check: bool,
-    ) -> Result<StoreRead, Status> {
+    ) -> Result<HistoryRead, Status> {
         let (group, budget) = (self.group, self.gate.answers().clone());
         let (mut watched_ranges, mut watcher_count) = (IntervalTree::default(), 0);
         for (_, watcher) in self.watchers.active(from, self.position) {
@@ -154,14 +148,10 @@ impl<B: Backend> Session<B> {
         self.pay(Cost::of_waking(watcher_count)).await;
         let read = move |machine: &KvMachine| {
             let (mut bytes, mut fits_budget) = (0, true);
+            let is_watched = |key: &_| watched_ranges.iter_overlaps(&ranges::single(key)).next().is_some();
             // A change is read only if its key is watched, and only while the budget can hold all changes read so far.
             let mut should_read = |_revision, key: &_, size| {
-                if !fits_budget
-                    || watched_ranges
-                        .iter_overlaps(&ranges::single(key))
-                        .next()
-                        .is_none()
-                {
+                if !fits_budget || !is_watched(key) {
                     return false;
                 }
                 bytes += size;
@@ -176,9 +166,9 @@ impl<B: Backend> Session<B> {
                 &mut should_read,
             )?;
             Ok(if fits_budget {
-                StoreRead::Done(read)
+                HistoryRead::Done(read)
             } else {
-                StoreRead::BudgetExhausted
+                HistoryRead::BudgetExhausted
             })
         };
         self.gate.ask_on(Lane::Watches, group, read).await
