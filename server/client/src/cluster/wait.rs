@@ -339,8 +339,8 @@ fn obstacle_lines(blocked: &[Blocked]) -> String {
         .collect();
     let line = |obstacle: &str| {
         let mut affected = blocked.iter().filter(|group| group.obstacle == obstacle);
-        let named = affected.by_ref().take(MAX_NAMED_GROUPS);
-        let mut names: Vec<String> = named
+        let listed = affected.by_ref().take(MAX_NAMED_GROUPS);
+        let mut names: Vec<String> = listed
             .map(|group| group_label(group.group_id, &group.name))
             .collect();
         // The groups beyond `MAX_NAMED_GROUPS` are only counted.

@@ -119,27 +119,12 @@ impl Reporter {
         Ok(report)
     }
 
-    /// Builds the report on the node and on the health of all its groups.
-    async fn overview(&self) -> Report {
-        let NodeParts {
-            about,
-            host,
-            events,
-            gate,
-            ..
-        } = self.node();
-        // The verdicts are the conclusions of the node's health checks.
-        let verdicts = self.node().evaluate_health();
-        // The engine's `survey` summarises the Raft state of each group, sorted by id.
-        let summaries = host.survey(&events.connected()).await;
-        let mut groups: Vec<_> = summaries
-            .iter()
-            .map(|summary| (summary.group.0, raft_health(summary)))
-            .collect();
-        // Three further problems can worsen a group's health:
-        // - etcd's CORRUPT alarm makes it `Damaged`.
-        // - A nearly full quota makes it `Quota`.
-        // - A lack of room makes it `Quota` too: the group's quorum needs a voter whose disk is too full for new data.
+    /// Worsens the health in `groups`, which is sorted by id, and returns the groups that lack room. Three problems count:
+    /// - etcd's CORRUPT alarm makes it `Damaged`.
+    /// - A nearly full quota makes it `Quota`.
+    /// - A lack of room makes it `Quota` too: the group's quorum needs a voter whose disk is too full for new data.
+    fn add_storage_problems(&self, groups: &mut [(u32, Health)]) -> Vec<u32> {
+        let NodeParts { host, gate, .. } = self.node();
         let mut without_room = Vec::new();
         for (group, bytes, is_corrupt) in host.machine().survey() {
             let lacks_room = gate.backend().quorum_lacks_room(group);
@@ -157,6 +142,27 @@ impl Reporter {
                 });
             }
         }
+        without_room
+    }
+
+    /// Builds the report on the node and on the health of all its groups.
+    async fn overview(&self) -> Report {
+        let NodeParts {
+            about,
+            host,
+            events,
+            gate,
+            ..
+        } = self.node();
+        // The verdicts are the conclusions of the node's health checks.
+        let verdicts = self.node().evaluate_health();
+        // The engine's `survey` summarises the Raft state of each group, sorted by id.
+        let summaries = host.survey(&events.connected()).await;
+        let mut groups: Vec<_> = summaries
+            .iter()
+            .map(|summary| (summary.group.0, raft_health(summary)))
+            .collect();
+        let without_room = self.add_storage_problems(&mut groups);
         // `Health` is ordered from good to bad. Only the groups that are worse than degraded have their names reported.
         let unhealthy = groups
             .iter()
