@@ -23,7 +23,8 @@ impl Shipper {
             Trigger::Request
         };
         let (started_at, records_read) = (Time::now(), &self.ensure_records_read().await);
-        let back_up_group = |group_id| self.back_up_group(group_id, trigger, started_at, records_read);
+        let back_up_group =
+            |group_id| self.back_up_group(group_id, trigger, started_at, records_read);
         let outcomes = request.group_ids.into_iter().map(back_up_group);
         let groups: Vec<_> = join_all(outcomes).await.into_iter().flatten().collect();
         if groups.iter().any(|group| group.error.is_empty()) {
@@ -34,7 +35,13 @@ impl Shipper {
 
     /// Uploads one group, or returns `None` if this node cannot at the moment. `records_read` is the result of reading the directory's
     /// records from the bucket, which must precede any group's upload.
-    async fn back_up_group(self: &Arc<Self>, group_id: u32, trigger: Trigger, started_at: Time, records_read: &Result<(), Error>) -> Option<BackedUp> {
+    async fn back_up_group(
+        self: &Arc<Self>,
+        group_id: u32,
+        trigger: Trigger,
+        started_at: Time,
+        records_read: &Result<(), Error>,
+    ) -> Option<BackedUp> {
         let group = GroupId(group_id);
         if self.node.events.leader(group) != Some(self.node.about.node) {
             return None;
@@ -67,7 +74,9 @@ impl Shipper {
         };
         // The read index has confirmed this node's leadership, so the upload has every write from before `started_at`.
         // The group's entry in the next heartbeat (its "claim") can therefore state that the backup is complete up to that time.
-        if shipped.is_ok() && let Some(claim) = self.next_heartbeat.lock().claims.get_mut(&group_id) {
+        if shipped.is_ok()
+            && let Some(claim) = self.next_heartbeat.lock().claims.get_mut(&group_id)
+        {
             claim.complete_millis = claim.complete_millis.max(started_at.0);
         }
         let (revision, error) =

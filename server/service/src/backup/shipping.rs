@@ -107,7 +107,9 @@ impl Shipper {
         }
         self.update_feeds(&mut tasks, &mut final_uploads);
         tasks.shutdown().await;
-        let is_complete = timeout(FINAL_UPLOAD_TIMEOUT, self.upload_before_stop(final_uploads)).await.unwrap_or(false);
+        let is_complete = timeout(FINAL_UPLOAD_TIMEOUT, self.upload_before_stop(final_uploads))
+            .await
+            .unwrap_or(false);
         if !is_complete {
             tracing::warn!("the node stops before the bucket has its last writes");
         }
@@ -165,7 +167,8 @@ impl Shipper {
             }
             task.abort();
             if is_eligible(group) && self.records_feed.has_read_bucket() {
-                final_uploads.spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Trigger::Interval));
+                final_uploads
+                    .spawn_boxed(Arc::clone(feed).end(Arc::clone(self), Trigger::Interval));
             }
             false
         });

@@ -57,8 +57,12 @@ impl Shipper {
 
     /// Returns the worst lag and the errors of this node's uploads, for the web console and the metrics.
     pub fn status(&self) -> BackupStatus {
-        let mut lags_and_errors: Vec<_> =
-            (self.feeds.lock().values().map(|running| running.feed.lag_and_error())).collect();
+        let mut lags_and_errors: Vec<_> = (self
+            .feeds
+            .lock()
+            .values()
+            .map(|running| running.feed.lag_and_error()))
+        .collect();
         lags_and_errors.push(self.records_feed.lag_and_error());
         let lag = lags_and_errors
             .iter()
@@ -104,9 +108,11 @@ pub(crate) fn register(shipper: Option<&Shipper>, registry: &mut Registry) {
         "Times that revisions were compacted before their upload",
         |shipper| shipper.gaps.get(),
     );
-    count("failures", "Failed uploads, listings and deletions", |shipper| {
-        shipper.failures.get()
-    });
+    count(
+        "failures",
+        "Failed uploads, listings and deletions",
+        |shipper| shipper.failures.get(),
+    );
     count(
         "requests",
         "Requests to the bucket, without retries and further pages",

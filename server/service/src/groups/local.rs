@@ -215,7 +215,11 @@ impl Backend for HostBackend {
             Standing::Replaying | Standing::Current => {
                 // "Fenced" is the engine's term for a node whose log or store has failed.
                 let has_storage_failed = self.host.metrics().fenced.get() != 0;
-                if has_storage_failed { Err(BackendError::Fenced) } else { Ok(FIRST_ENTRY) }
+                if has_storage_failed {
+                    Err(BackendError::Fenced)
+                } else {
+                    Ok(FIRST_ENTRY)
+                }
             }
         }
     }

@@ -163,8 +163,8 @@ impl Listener {
     /// Anonymous clients also count against a separate, smaller budget.
     fn take_slot(&self, connection: &Connection) -> Option<ConnectionSlot> {
         let from = connection.from;
-        let is_anonymous =
-            connection.certificate.is_none() && self.certificates.as_ref().is_some_and(Certificates::asks);
+        let is_anonymous = connection.certificate.is_none()
+            && self.certificates.as_ref().is_some_and(Certificates::asks);
         let slot = self.slots.take(holder(from.ip()), is_anonymous);
         // `pass` suppresses frequent warnings, and returns the number of occurrences since the last logged one.
         if slot.is_none()
@@ -179,6 +179,8 @@ impl Listener {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests end at the first surprise")]
 mod tests {
+    use std::sync::Arc;
+
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
 

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use multiraft_engine::error::StartError;
 use multiraft_engine::config::Config as EngineConfig;
+use multiraft_engine::error::StartError;
 use multiraft_engine::host::{Host, Parts};
 use multiraft_engine::raft::CommitNotice;
 use multiraft_engine::types::GroupId;
@@ -16,9 +16,9 @@ use multiraft_kv::check::MAX_LARGE_REQUEST_BYTES;
 use multiraft_kv::command::FORMAT;
 use multiraft_logdb::LogDb;
 
-use crate::groups::records::LocalRecords;
-use crate::config::{Config, NodeSettings};
 use crate::config::memory::MemoryShares;
+use crate::config::{Config, NodeSettings};
+use crate::groups::records::LocalRecords;
 use crate::tasks::log_size;
 
 /// How long a start waits for its groups to replay their logs.
@@ -51,14 +51,21 @@ pub(super) fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares)
 }
 
 /// Starts the engine's host, and tells it which discarded replicas it must keep.
-pub(super) fn start_host(engine: EngineConfig, parts: Parts<KvMachine>, settings: &NodeSettings, records: &LocalRecords) -> Result<Arc<Host<KvMachine>>, StartError> {
+pub(super) fn start_host(
+    engine: EngineConfig,
+    parts: Parts<KvMachine>,
+    settings: &NodeSettings,
+    records: &LocalRecords,
+) -> Result<Arc<Host<KvMachine>>, StartError> {
     // A group can be recovered by force after a lost quorum. A replica that the recovery has left out is an *outcast*.
     // `keep_outcasts` makes the engine stop such a replica instead of deleting it.
     let host = Arc::new(if settings.mode.member().is_some() {
         // As in etcd, a wiped member does not rejoin by itself.
-        Host::start_without_rejoins(engine, parts).inspect(|host| records.keep_outcasts(host.supervision()))?
+        Host::start_without_rejoins(engine, parts)
+            .inspect(|host| records.keep_outcasts(host.supervision()))?
     } else {
-        Host::start(engine, parts).inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
+        Host::start(engine, parts)
+            .inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
     });
     // A replica that must be discarded may hold the last copy of a write. With exports enabled, the engine keeps that replica until
     // its data is saved to a file.

@@ -42,7 +42,9 @@ pub(super) fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeErr
     let may_be_exposed = requires_certificates || config.insecure_clients;
     let is_exposed = |address: SocketAddr| !address.ip().to_canonical().is_loopback();
     match api.local_addr() {
-        Ok(address) if is_exposed(address) && !may_be_exposed => Err(NodeError::OpenApi { address }),
+        Ok(address) if is_exposed(address) && !may_be_exposed => {
+            Err(NodeError::OpenApi { address })
+        }
         Ok(_) | Err(_) => Ok(()),
     }
 }

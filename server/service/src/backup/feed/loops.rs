@@ -54,7 +54,9 @@ impl Feed {
             if Instant::now() < next_base_at && !self.slices_are_blocked.load(SeqCst) {
                 continue;
             }
-            let outcome = self.run_round(shipper, RoundKind::MayUploadBase, Interval).await;
+            let outcome = self
+                .run_round(shipper, RoundKind::MayUploadBase, Interval)
+                .await;
             let pause = match outcome {
                 Ok(Outcome::ShippedBase { upload_time, .. }) => {
                     failures = 0;

@@ -89,7 +89,8 @@ impl Feed {
     /// Returns whether a listing was requested, or the chain's last object is missing. Clears the request.
     fn take_listing_due(&self, archive: &Archive, position: Option<Position>) -> bool {
         let last_object = position.and_then(|position| position.last);
-        self.needs_listing.swap(false, SeqCst) || last_object.is_some_and(|object| archive.has_vanished(object))
+        self.needs_listing.swap(false, SeqCst)
+            || last_object.is_some_and(|object| archive.has_vanished(object))
     }
 
     /// Begins a new chain with a base, because no slice can continue the previous chain.

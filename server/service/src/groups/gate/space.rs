@@ -4,7 +4,6 @@ use multiraft_engine::types::GroupId;
 use multiraft_kv::check::has_puts;
 use multiraft_kv::command;
 use multiraft_proto::kv_command::auth_change::Change;
-use prost::Message;
 
 use super::Gate;
 use crate::admission::growth::policy::Stop;

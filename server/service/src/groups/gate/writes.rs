@@ -11,11 +11,11 @@ use multiraft_kv::machine::IndexPin;
 use multiraft_kv::{Credentials, Refusal, Response};
 use tonic::{Code, Status};
 
-use crate::admission::Permit;
-use super::work::ExpensivePermit;
 use super::Gate;
 use super::counting::PendingWrite;
 use super::permits::classify;
+use super::work::ExpensivePermit;
+use crate::admission::Permit;
 use crate::error::BackendError;
 use crate::groups::backend::Backend;
 use crate::groups::outcome::Answer;
@@ -54,7 +54,9 @@ impl<B: Backend> Gate<B> {
         if self.backend.machine().is_corrupt(group) && is_refused_if_corrupt(&request) {
             return Err(refused(Refusal::Corrupt));
         }
-        let expensive_permit = self.charge_estimated_work(group, from, &request, &permit).await?;
+        let expensive_permit = self
+            .charge_estimated_work(group, from, &request, &permit)
+            .await?;
         if expensive_permit.is_some() {
             self.check_space(group, &request)?; // other requests may have filled the group during the wait
         }
@@ -82,7 +84,12 @@ impl<B: Backend> Gate<B> {
             outcome
         };
         let mut outcome = propose(command.clone()).await?;
-        let is_caller_outdated = matches!(outcome.result, Err(Refusal::Auth(AuthRefusal::UserEmpty | AuthRefusal::OldRevision)));
+        let is_caller_outdated = matches!(
+            outcome.result,
+            Err(Refusal::Auth(
+                AuthRefusal::UserEmpty | AuthRefusal::OldRevision
+            ))
+        );
         let has_credentials = !matches!(from, Credentials::None);
         if is_caller_outdated && has_credentials {
             // The group's access rules changed after `caller` was looked up, so the command was refused and has had no effect.
@@ -105,7 +112,13 @@ impl<B: Backend> Gate<B> {
 
     /// Charges a request whose cost depends on the group's state, such as the number of keys in a range, to the rate limit.
     /// For a high cost it also waits for a permit, which limits how many expensive requests run at once.
-    async fn charge_estimated_work(&self, group: GroupId, from: &Credentials, request: &command::Request, permit: &Permit<'_>) -> Result<ExpensivePermit, Status> {
+    async fn charge_estimated_work(
+        &self,
+        group: GroupId,
+        from: &Credentials,
+        request: &command::Request,
+        permit: &Permit<'_>,
+    ) -> Result<ExpensivePermit, Status> {
         // `reach` is the part of the request on which that cost depends. A cheap request has none.
         let Some(reach) = self.backend.machine().reach(group, request) else {
             return Ok(None);

@@ -2,9 +2,9 @@
 //!
 //! The *directory* is the group that lists the cluster's nodes and groups. Its record shows whether a group exists on other nodes.
 
-use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::raft::effects::Refusal;
+use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::GroupId;
 
 use super::HostBackend;

@@ -15,10 +15,10 @@ use multiraft_transport::woken::when_woken;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::admission::ConnectionSlot;
 use super::client::Client;
 use super::{DirectKvService, Dispatcher};
 use crate::access::Principal;
+use crate::admission::ConnectionSlot;
 use crate::admission::connection::CloseReason;
 use crate::admission::pacing::{BATCH_FRAMES, Batches};
 use crate::net::cork::Corked;
@@ -94,8 +94,20 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
             (connection, slot) = listener.next() => (connection, Some(slot)),
             Some(tunnel) = async { tunnels.as_mut()?.recv().await } => (tunnel.into(), None),
         };
-        let builder = if connection.is_tunnel { &for_tunnels } else { &for_clients };
-        spawn_connection(&mut clients, connection, slot, builder, &listener, &dispatcher, stopping.clone());
+        let builder = if connection.is_tunnel {
+            &for_tunnels
+        } else {
+            &for_clients
+        };
+        spawn_connection(
+            &mut clients,
+            connection,
+            slot,
+            builder,
+            &listener,
+            &dispatcher,
+            stopping.clone(),
+        );
     }
     drop((listener, tunnels));
     drop(stopping);
@@ -104,8 +116,15 @@ pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
 }
 
 /// Spawns the task that serves one connection. The task holds `slot` until the connection ends.
-fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(tasks: &mut JoinSet<()>, mut connection: Connection, slot: Option<ConnectionSlot>,
-    builder: &Builder<TokioExecutor>, listener: &Listener, dispatcher: &Arc<Dispatcher<K>>, mut stopping: watch::Receiver<()>) {
+fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(
+    tasks: &mut JoinSet<()>,
+    mut connection: Connection,
+    slot: Option<ConnectionSlot>,
+    builder: &Builder<TokioExecutor>,
+    listener: &Listener,
+    dispatcher: &Arc<Dispatcher<K>>,
+    mut stopping: watch::Receiver<()>,
+) {
     let limits = dispatcher.admission.limits;
     // Five futures each complete when the connection must be closed: `certificate_invalid`, `port_closed`, `access_lost`,
     // `revocation` and `monitor`. `close_signal`, below, combines them with the node's shutdown.

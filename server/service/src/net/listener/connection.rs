@@ -166,8 +166,7 @@ pub(super) async fn handshake(
             let stream = stream.inspect_err(|error| log_refusal(from, error))?;
             let (_, tls_session) = stream.get_ref();
             // Keep only the client's certificate and its possible issuers.
-            let chain =
-                without_unrelated(tls_session.peer_certificates().unwrap_or_default());
+            let chain = without_unrelated(tls_session.peer_certificates().unwrap_or_default());
             (Box::new(stream), chain)
         }
     };

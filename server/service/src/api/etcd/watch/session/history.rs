@@ -60,7 +60,9 @@ impl<B: Backend> Session<B> {
             }
         }
         let is_behind = self.has_active_between(i64::MIN, position);
-        let is_progress_due = self.progress_request.is_some_and(|revision| revision <= position);
+        let is_progress_due = self
+            .progress_request
+            .is_some_and(|revision| revision <= position);
         if is_progress_due && !is_behind {
             self.respond_to_progress_request().await?;
         }
@@ -98,7 +100,8 @@ impl<B: Backend> Session<B> {
                 }
             }
             HistoryRead::Done(Err(CompactedAt(compacted))) => {
-                self.cancel_compacted(from, needs_compaction_check, compacted).await?;
+                self.cancel_compacted(from, needs_compaction_check, compacted)
+                    .await?;
                 return Ok(true);
             }
             HistoryRead::BudgetExhausted => {}
@@ -110,7 +113,11 @@ impl<B: Backend> Session<B> {
     }
 
     /// Reads one chunk of changes from memory, or else from the store.
-    async fn read_history(&mut self, from: i64, needs_compaction_check: bool) -> Result<HistoryRead, Status> {
+    async fn read_history(
+        &mut self,
+        from: i64,
+        needs_compaction_check: bool,
+    ) -> Result<HistoryRead, Status> {
         let machine = self.gate.backend().machine();
         // `changes_now` reads with the compaction check, and `rest_now` without it. Both read only memory.
         let from_memory = if needs_compaction_check {
@@ -130,7 +137,9 @@ impl<B: Backend> Session<B> {
 
     fn has_room_for_chunk(&self) -> bool {
         let budget = self.gate.answers();
-        budget.room_for(self.group, ENCODING_COPIES * CHUNK_BYTES).is_some()
+        budget
+            .room_for(self.group, ENCODING_COPIES * CHUNK_BYTES)
+            .is_some()
     }
 
     /// Reads the changes in the ranges of the active watchers from the store.
@@ -148,7 +157,12 @@ impl<B: Backend> Session<B> {
         self.pay(Cost::of_waking(watcher_count)).await;
         let read = move |machine: &KvMachine| {
             let (mut bytes, mut fits_budget) = (0, true);
-            let is_watched = |key: &_| watched_ranges.iter_overlaps(&ranges::single(key)).next().is_some();
+            let is_watched = |key: &_| {
+                watched_ranges
+                    .iter_overlaps(&ranges::single(key))
+                    .next()
+                    .is_some()
+            };
             // A change is read only if its key is watched, and only while the budget can hold all changes read so far.
             let mut should_read = |_revision, key: &_, size| {
                 if !fits_budget || !is_watched(key) {
