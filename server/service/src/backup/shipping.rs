@@ -57,7 +57,7 @@ impl Shipping {
         }
     }
 
-    /// Records the groups that a stopping node must still upload ([`duties`]). Call it before the node transfers its leaderships.
+    /// Records the groups that a stopping node must still upload ([`super::duties`]). Call it before the node transfers its leaderships.
     pub fn begin_stop(&self) {
         let Some(shipper) = self.shipper.as_ref().and_then(Weak::upgrade) else {
             return;
@@ -142,7 +142,7 @@ impl Shipper {
         is_complete
     }
 
-    /// Keeps one feed for each group and term that this node leads. While the node stops, [`duties`] chooses the groups.
+    /// Keeps one feed for each group and term that this node leads. While the node stops, [`super::duties`] chooses the groups.
     ///
     /// A feed that ends uploads a final slice, because the group may never get another leader, as when its nodes stop one by one.
     fn update_feeds(self: &Arc<Self>, tasks: &mut JoinSet<()>, final_uploads: &mut FinalUploads) {
