@@ -60,6 +60,15 @@ impl Judge {
             is_inherited && Index::ZERO < new.commit && new.commit < new.end.1,
             Situation::InheritedTail,
         );
+        if new.commit > old.commit && new.end.0 < new.term {
+            let term = self.leaderships.term_at(new.end, new.commit);
+            let committed = (term.unwrap_or_default(), new.commit);
+            let mut ends = (self.setup.all().iter()).map(|node| self.records[node].memory.end);
+            let is_outranked =
+                ends.any(|end| end > new.end && !self.leaderships.holds(end, committed));
+            self.tally
+                .count_if(is_outranked, Situation::CommitOutranked);
+        }
         self.tally.count_if(
             new.uncounted > old.uncounted && new.end.1 > Index::ZERO,
             Situation::ToldUncounted,

@@ -13,6 +13,7 @@ pub enum Situation {
     AcknowledgedBeforeTail,
     CommitBeforeTail,
     InheritedTail,
+    CommitOutranked,
     OldTermOnQuorum,
     LostWrite,
     Snapshot,
@@ -80,7 +81,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 70] = [
+    pub const NAMES: [(Self, &str); 71] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -119,6 +120,10 @@ impl Situation {
         (
             Self::InheritedTail,
             "a follower gets entries of earlier terms, and commits only some",
+        ),
+        (
+            Self::CommitOutranked,
+            "it commits entries that a log with a later term lacks",
         ),
         (
             Self::OldTermOnQuorum,

@@ -1,8 +1,10 @@
 use super::*;
+use crate::raft::RoleName;
 use crate::raft::conf_change::{Change, ConfChange, Transition};
 use crate::raft::effects::Input;
 use crate::raft::extensions::test_cluster::{Cluster, Disk, LONG_TICKS, id};
 use crate::raft::message::{Envelope, Message};
+use crate::types::Term;
 
 #[test]
 fn a_replica_that_lacks_committed_entries_is_not_elected_again() {
@@ -38,6 +40,24 @@ fn a_voter_that_has_forgotten_its_rival_does_not_elect_it_again() {
     cluster.elect(1, |_| true); // node 2 has not been in node 1's term yet
     restart(&mut cluster);
     cluster.assert_no_election("after a restart");
+}
+
+#[test]
+fn a_survivor_refuses_the_recovery_of_a_log_that_lacks_its_committed_entries() {
+    let mut cluster = Cluster::new(true);
+    cluster.start(1, Disk::committed(10));
+    cluster.start(3, Disk::committed(10));
+    cluster.elect(1, |it| !matches!(it.message, Message::AppendEntries { .. }));
+    cluster.stop(3);
+    let deposed = cluster.stop(1);
+    cluster.start(1, deposed);
+    cluster.start(2, Disk::committed(20).in_term(3));
+    let survivors = [id(1), id(2)].into();
+    cluster.replica(1).step(Input::Recover(survivors));
+    assert!(cluster.replica(1).is_recovery_candidate());
+    cluster.settle(|_| true);
+    assert_eq!(cluster.replica(1).role(), RoleName::Follower);
+    assert_eq!(cluster.replica(2).term(), Term(3));
 }
 
 #[test]
