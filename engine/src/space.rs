@@ -64,16 +64,20 @@ impl From<NoRoom> for io::Error {
 ///
 /// A writer sets its bytes aside with a [`Claim`], so that two writers do not count on the same free space.
 ///
-/// The claim for a snapshot file is a *loan*: the account can demand the file's deletion when space is short (`loans.rs`).
+/// The claim for a snapshot file is a *loan*: the account can demand the file's deletion when space is short (`loans.rs`). The bytes
+/// in such files are *lent*. They count as free for puts and log entries, so that a temporary file does not block those writes.
 ///
-/// The account has four measures of free space. The priority of a write decides which one applies (`free_bytes_for`).
+/// The priority of a write decides which of four measures of free space applies (`free_bytes_for`):
 ///
-/// | Measure | Value |
-/// |---|---|
-/// | Measured | The free bytes that the file system last reported, less those that claims have written since |
-/// | Projected | Measured, less the applied entries that the state machine has yet to write to its files |
-/// | Unclaimed | Projected, less the bytes that are claimed but not written yet |
-/// | With loans | Projected, plus the *lent* bytes, which loans have written. A temporary file thus blocks no puts or log entries. |
+/// | Measure | Value | Applies to |
+/// |---|---|---|
+/// | Measured | The file system's last figure, minus the bytes written under claims since | `Control`, `Accepted` |
+/// | Projected | Measured, minus the applied entries that the state machine has yet to write | `Freeing` |
+/// | With loans | Projected, plus the lent bytes | `Puts`, `SharedEntries`, `Entries` |
+/// | Unclaimed | Projected, minus the bytes that are claimed but not written yet | `Spare`, `Optional` |
+///
+/// For example, 1000 MiB are measured, and the state machine has yet to write 100 MiB. A snapshot file has claimed 80 MiB, and has
+/// written 30 MiB of them. The free space is then 900 MiB projected, 930 MiB with loans, and 850 MiB unclaimed.
 pub struct Account {
     /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,

@@ -2,10 +2,11 @@
 //!
 //! They build on the standard verifiers of `rustls`, which use `webpki`, and differ from them in two ways:
 //!
-//! - They accept two more kinds of leaf certificate. Such a leaf is *normalised*: `webpki` verifies a changed copy of it (`normalised`).
-//! - They enforce the path length constraint and the revocation of a trusted CA (`authorities`).
+//! - They accept two kinds of leaf certificate that `webpki` rejects: one that is marked as a CA, and a client's X.509 version 1
+//!   certificate. The module `normalised` makes a copy of such a leaf in a form that `webpki` can verify.
+//! - They enforce a trusted CA's path length constraint, and reject a trusted CA that is revoked. The module `authorities` has these rules.
 //!
-//! `client` and `server` have the two verifiers. Both use the checks in `chain`.
+//! The modules `client` and `server` have the two verifiers, and `chain` has the checks that both use.
 
 mod authorities;
 mod chain;

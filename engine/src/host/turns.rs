@@ -248,6 +248,7 @@ impl<M: StateMachine> Inner<M> {
     /// The caller must not hold a lock that a turn may take.
     pub(super) fn push_and_run<T>(&self, shard_id: usize, push: impl FnOnce() -> T) -> T {
         // The shard is borrowed before the push, so that the push does not wake the shard's thread.
+        // A turn calls the application's code, so the application must allow such calls on any thread.
         let is_borrowed = self.parts.machine.runs_on_any_thread()
             && self.runners[shard_id].calls.load(Ordering::Relaxed) <= MAX_CALLS_TO_BORROW
             && !self.runners[shard_id].is_busy()

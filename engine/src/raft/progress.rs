@@ -4,14 +4,14 @@
 //! |---|---|---|
 //! | `Probe` | One append at a time, to find where the logs match | `Replicate` when the peer accepts one |
 //! | `Replicate` | A window of pipelined appends (thesis §10.2.2) | `Probe` after a rejection, a lost connection or a full disk |
-//! | `Snapshot` | Only the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` if the log suffices again |
+//! | `Snapshot` | Only the snapshot (Raft §7) | `Probe` when the transfer ends, `Replicate` if the peer no longer needs it |
 //!
 //! A peer enters `Snapshot` when it needs compacted entries, or lacks the data of its state machine.
 //!
 //! The word "state" has two meanings in the names here. The field `state` is the replication state in the table. In `state_missing`
 //! and `on_state_missing`, it is the data of the peer's state machine.
 //!
-//! This file has the record, and the transitions between the states.
+//! This file has the record, and the transitions between the states. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|

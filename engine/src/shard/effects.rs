@@ -93,10 +93,10 @@ pub enum ShardInput<P, R> {
     Recover(GroupId, BTreeSet<NodeId>, RecoveryBasis, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
-    /// Suspends this node's requests to lead the groups that prefer it, until [`ShardInput::LeadAgain`]. A node that gives its
+    /// Stops this node from asking for leaderships as a preferred leader, until [`ShardInput::LeadAgain`]. A node that gives its
     /// leaderships away would otherwise request them back. This input itself transfers nothing.
     GiveWay,
-    /// Resumes this node's requests to lead the groups that prefer it.
+    /// Lets this node ask for leaderships again, after [`ShardInput::GiveWay`].
     LeadAgain,
     /// `Move(group, destination_shard)` moves the group, if it can move now.
     Move(GroupId, u32),
@@ -214,8 +214,8 @@ pub enum ApplyTask<P> {
     Remove(GroupId),
     /// Returns the group's apply state in [`ShardInput::Detached`], because the group is moving to another shard.
     Detach(GroupId),
-    /// Installs a group's apply state, as after a move to this shard or a cancelled move. The proposals that wait in the group's present
-    /// apply state fail with an unknown outcome.
+    /// Installs a group's apply state, for example after a move to this shard or a cancelled move. If this replaces an earlier apply
+    /// state, the proposals that wait in that one fail with an unknown outcome.
     Attach(GroupId, ApplyState<P>),
     /// Fails the waiting proposals of all groups, because the shard has stopped and no more entries will come. This task is
     /// unrelated to [`ShardInput::GiveUp`].

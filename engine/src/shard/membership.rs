@@ -109,7 +109,8 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn reconfigure(&mut self, turn: &mut Turn<P, R>) {
         let old_membership_index = self.raft.membership().index;
-        // The index of the last change that finds the replica as a witness. If the replica ends up with data, that change has made it so.
+        // The index of the last change before which the replica was a witness. If the replica is no witness after the loop, this is
+        // the change that ended that role.
         let mut last_change_as_witness = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();
@@ -125,7 +126,8 @@ impl<P, R> Replica<P, R> {
                     membership: self.raft.shared_membership(),
                     changed: changed_nodes(&old, membership),
                 });
-                // The change is in effect. A caller that waits at this index gets the result only if the entry is its own (same term).
+                // The change is in effect, so its result is stored for the caller that waits at this index. A different term would
+                // mean that another leader has overwritten the caller's entry.
                 let term = self.raft.log().term(index);
                 if let Some(transitions) = &mut self.transitions
                     && let Some(appended) = transitions.appended_changes.get_mut(&index)

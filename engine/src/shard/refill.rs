@@ -1,27 +1,32 @@
 //! Repairs ("refills") a replica whose state is damaged, or whose log cannot be read. The **state** is the data of its state machine.
 //!
-//! The **apply stage** is the worker that applies committed entries. If the state machine fails at an entry, the apply stage **halts**
-//! the group: it applies no further entries, and calls for a repair (`on_halted`). The replica then tries three remedies in order.
-//! It starts each one by passing an input to its Raft logic, the **Raft core** (`self.raft`), with `self.step`:
-//! 1. `StateLost(Some(snapshot))`: the replica restores its own snapshot, and replays its log.
-//! 2. `StateLost(None)`: the replica requests a snapshot from a peer.
-//! 3. `Halt`: the replica applies nothing, and waits.
-//!
-//! A remedy has failed if the state machine fails again at the same entry or an earlier one.
-//!
-//! One pass through the remedies is a **round**. A timer runs while the replica waits, either in step 3 or for a peer's snapshot.
-//! When the timer expires, the next round starts at step 1, with twice the timeout.
-//!
 //! The replica serves no requests during a repair, and leads only while no other member can. Other groups are unaffected.
 //!
-//! The repair of an unreadable log entry depends on whether the entry is applied:
+//! In the methods below, `self.raft` is the replica's Raft logic (the **Raft core**), and `self.step` passes an input to it. The
+//! parameter `turn` collects the output of the current iteration of the event loop.
+//!
+//! # A damaged state
+//!
+//! The **apply stage** is the worker that applies committed entries. If the state machine fails at an entry, the apply stage stops
+//! applying the group's entries, and reports the failure (`on_halted`). The replica then tries three remedies in order:
+//!
+//! | Step | Remedy | Input to the Raft core |
+//! |---|---|---|
+//! | 1 | Restore the replica's own snapshot, and replay the log | `StateLost(Some(snapshot))` |
+//! | 2 | Request a snapshot from a peer | `StateLost(None)` |
+//! | 3 | Apply nothing, and wait | `Halt` |
+//!
+//! The replica takes the next step if the state machine fails again at the same entry or an earlier one.
+//!
+//! One pass through the steps is a **round**. A timer runs while the replica waits, either in step 3 or for a peer's snapshot.
+//! When the timer expires, the next round starts at step 1, with twice the timeout.
+//!
+//! # An unreadable log entry
+//!
+//! The repair (`on_unreadable`) depends on whether the entry is applied:
+//!
 //! - An applied entry is compacted once a snapshot covers it.
 //! - Otherwise the state is restored from a snapshot that covers the entry: the replica's own if possible, or else a peer's.
-//!
-//! Other modules also use `stop_serving`, for a replica whose data is intact but must not be served. Such a stop is a **withdrawal**,
-//! and starts no repair.
-//!
-//! The parameter `turn` collects the output of the current iteration of the event loop.
 
 use super::ApplyTask;
 use super::replica::Replica;
@@ -53,7 +58,8 @@ enum Remedy {
 pub(super) enum Failure {
     /// Its state or its log is unusable.
     State(GroupError),
-    /// Its data is intact, but it must not serve, for example because it has to rejoin its group.
+    /// A *withdrawal*: its data is intact, but it must not serve, for example because it has to rejoin its group. Other modules
+    /// pass this reason to `stop_serving`. It starts no repair.
     Withdrawn(Withdrawal),
 }
 
@@ -217,7 +223,8 @@ impl<P, R> Replica<P, R> {
         };
         let group = self.group;
         tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {next_step}");
-        // The committed configuration changes, and the apply tasks that are held back for them, belong to the failed state.
+        // Committed entries are held back from the apply stage while a configuration change takes effect. The held entries and
+        // their changes were meant for the failed state, so both are dropped.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
         self.step(turn, input);

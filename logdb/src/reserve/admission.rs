@@ -1,6 +1,7 @@
 //! The check whether the log has space for new entries.
 //!
-//! The log keeps two unused files ready: the *prepared segment*, which is the next one, and a *spare* for the segment after that.
+//! The log is a sequence of files, called *segments*. `Reserve` keeps two unused files ready: the *prepared segment*, which is the
+//! next one, and a *spare* for the segment after that.
 //!
 //! Invariant: **new entries are accepted only while both files exist, or can be created while
 //! [`Options::min_free_bytes`](crate::Options::min_free_bytes) stay free**. If the disk fills up, the entries that were already
@@ -11,7 +12,7 @@
 //! 3. The log waits for space until an operator deletes something.
 //!
 //! The [`Account`](multiraft_engine::space::Account) tracks the volume's free space. As the volume fills up, it refuses work of the
-//! lowest [`Priority`] first.
+//! lowest [`Priority`] first. *Ordinary entries* are those with the priority `Entries`, which must leave `min_free_bytes` free.
 
 use std::sync::atomic::Ordering;
 
@@ -35,8 +36,8 @@ impl Reserve {
         self.disk.free_bytes().unwrap_or(0)
     }
 
-    /// Measures the free space, and returns whether ordinary entries may be accepted. The writer calls it at each new
-    /// segment, and after each MiB that it has written.
+    /// Measures the free space, and returns whether ordinary entries may be accepted. The thread that writes the log calls
+    /// this method at each new segment, and after each MiB that it has written.
     pub(crate) fn refresh_space(&self) -> bool {
         self.account.measure();
         let has_space = self.has_space_for(Priority::Entries);

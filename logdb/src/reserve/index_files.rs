@@ -1,6 +1,7 @@
 //! The queue of index files that wait to be written.
 //!
-//! An *index file* summarizes the batches of a segment, so that recovery need not read that segment.
+//! A *segment* is one file of the log, and a *batch* is one write to it. An *index file* summarizes the batches of a segment, so
+//! that recovery need not read that segment. `Reserve` has the queue, and its background thread writes the files.
 
 use super::Reserve;
 use crate::format::Generation;
@@ -10,6 +11,7 @@ use crate::segment::SegmentId;
 /// An index file that waits to be written.
 pub(super) struct QueuedIndexFile {
     pub(super) segment: SegmentId,
+    /// The length of the segment's file.
     file_bytes: u64,
     index_file: IndexFile,
     /// Why the segment gets no more batches: it is full, or the log was shut down.
@@ -40,7 +42,9 @@ impl Reserve {
     /// Writes the queued index files. A failed write is not retried: the next start scans that segment instead.
     pub(crate) fn store_index_files(&self) {
         loop {
-            let mut pool = self.pool.lock(); // held for one file only: the writer may need it
+            // `pool` records which segments have an index file. Its lock is released after each file, because the thread that writes
+            // the log may need it.
+            let mut pool = self.pool.lock();
             let Some(queued) = self.queue.lock().index_files.pop() else {
                 return;
             };
@@ -50,6 +54,7 @@ impl Reserve {
                 index_file,
                 ending,
             } = queued;
+            // The log's random id (`incarnation`) and the segment's id seed the file's checksum.
             let generation = Generation {
                 incarnation: self.incarnation,
                 segment,

@@ -1,4 +1,5 @@
-//! The append path, which adds writes to the *pending batches*: those that wait for the writer.
+//! The append path, which adds the groups' writes to the *pending batches*. A *batch* is one write to the log's file. It is pending
+//! while it waits for the *writer*, which writes and syncs it.
 //!
 //! A write is converted to *items*, each of which describes one change to a group. Appended entries come in *blocks*, which are encoded
 //! runs of consecutive entries. Each item also updates the in-memory index at once.
@@ -15,7 +16,7 @@ use crate::pack::Packed;
 
 impl State {
     /// Adds the writes of a shard (an engine thread) to the pending batches and the index. When the writes are durable, the engine
-    /// is notified with `request.ticket`, the shard's number for them.
+    /// is notified with `request.ticket`, the shard's sequence number for these writes.
     ///
     /// `packed` holds the stored form of all blocks of the writes if compression is on, and is empty otherwise. `batch_bytes` is the
     /// size limit of a batch.

@@ -131,7 +131,7 @@ impl<T: Clone> Renewed<T> {
         self.state.lock().in_use.clone()
     }
 
-    /// Reloads only the revocation lists.
+    /// Reloads only the CRLs.
     fn renew_crl(&self) -> Result<(), CertificateError> {
         let crl = self.files.read_crl()?;
         let in_use = self.contents_in_use();
@@ -158,6 +158,9 @@ impl<T: Clone> Renewed<T> {
     }
 
     /// Validates changed contents, builds a new value from them, and notifies the subscribers. An error changes nothing.
+    ///
+    /// `crl_source` says whether the CRLs in `contents` were just read, or are those in use. Only CRLs that were just read must
+    /// include one from a trusted CA.
     fn adopt(&self, contents: Contents, crl_source: CrlSource) -> Result<(), CertificateError> {
         let mut state = self.state.lock();
         if contents == state.in_use {
@@ -165,9 +168,11 @@ impl<T: Clone> Renewed<T> {
         }
         let mut parsed = self.files.parse(&contents, crl_source)?;
         let adds_no_ca = |new: &Vec<u8>| self.files.adds_no_authority(new, &state.in_use);
+        // A reload that keeps the certificate and adds no CA can only reduce trust. A node accepts such a reload even if it
+        // invalidates the node's own certificate.
         parsed.only_restricts = contents.certificate == state.in_use.certificate
             && contents.authority.iter().all(adds_no_ca);
-        // New lists must not undo a revocation. The pattern matches whenever the endpoint has a CRL file.
+        // New CRLs must not undo a revocation. The pattern matches whenever the endpoint has a CRL file.
         if let (Some(crl_file), Some(new_crl), Some(used_crl), Some(authorities)) = (
             &self.files.crl,
             &contents.crl,

@@ -1,7 +1,9 @@
-//! The fields that follow the hellos: each end's process id, directory id and addresses. Both sides of the handshake use these functions.
+//! Sends and reads the later fields of the handshake between two nodes. Both ends use these functions, after they have exchanged
+//! their node ids and protocol versions. The fields are:
 //!
-//! The *process id* is a random id of the running process. The *directory* is the Raft group in which a cluster registers (*enrols*)
-//! its nodes.
+//! - The *process id*, a random id of the running process.
+//! - The id of the *directory*, the Raft group in which a cluster registers (*enrols*) its nodes.
+//! - The addresses at which a node accepts peers and clients.
 
 use std::net::IpAddr;
 use std::num::NonZeroU64;
@@ -17,8 +19,8 @@ use crate::introduce;
 use crate::link::Common;
 use crate::stream::Stream;
 
-/// Sends this process's id, followed by the directory's id if the peer's version expects it. A node that is not enrolled sends 0
-/// as the directory's id.
+/// Sends this process's id, followed by the directory's id if the peer's minor protocol version expects it. A node that is not
+/// enrolled sends 0 as the directory's id.
 pub(super) async fn send_process_and_directory(
     stream: &mut Stream,
     common: &Common,

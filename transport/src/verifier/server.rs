@@ -67,12 +67,14 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, TlsError> {
-        // This parser rejects X.509 version 1, so only clients can use such a leaf.
+        // This parser rejects an X.509 version 1 leaf, which only the verifier of clients accepts.
         let (parsed, authorities) = (ParsedCertificate::try_from(leaf)?, &self.authorities);
         let (roots, supported) = (&authorities.roots, algorithms().all);
         let standard = || {
             verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, supported)
         };
+        // The standard check is that of `rustls`. The extended check adds what it lacks: support for a leaf that is marked as a CA,
+        // and a trusted CA's path length constraint and revocation.
         if let Verdict::NeedsExtendedCheck(leaf) =
             run_standard_check(standard, leaf, intermediates, authorities)?
         {

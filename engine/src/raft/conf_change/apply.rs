@@ -1,6 +1,7 @@
 //! The membership that results from a configuration change (Raft §6, thesis ch. 4).
 //!
-//! A joint configuration has two *halves*: the old voters and the new ones.
+//! A joint configuration has two *halves*: the old voters (`joint.outgoing`), and the new ones, which are in `members`.
+//! A *witness* is a voter that stores no state machine data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,6 +12,8 @@ use crate::types::{Index, NodeId};
 
 impl Membership {
     /// Returns the membership that results from `change`, which is the entry at `index`.
+    ///
+    /// A change that sets `expected` is conditional. It is refused unless the current membership comes from the entry at that index.
     pub fn changed(&self, change: &ConfChange, index: Index) -> Result<Self, ChangeError> {
         if let Some(expected) = change.expected.filter(|&expected| expected != self.index) {
             let present = self.index;
@@ -25,8 +28,8 @@ impl Membership {
         };
         next.index = index;
         self.update_incarnations(change, &mut next);
-        // The group may use only a command format that all members with data support. Witnesses apply no commands.
-        // The old half of a joint configuration (`outgoing`) counts too.
+        // A *format* is a version of the state machine's commands. The group may use only a format that the members of both halves
+        // support. Witnesses do not count, because they apply no commands.
         let outgoing = next.joint.iter().flat_map(|joint| &joint.outgoing);
         let has_data = |member: &Member| member.role != MemberRole::Witness;
         let all_members = next.members.iter().chain(outgoing);
@@ -37,7 +40,8 @@ impl Membership {
         Ok(next)
     }
 
-    /// Sets the incarnations of `next`, the membership that results from applying `change` to `self`.
+    /// Sets the incarnations of `next`, the membership that results from applying `change` to `self`. An *incarnation* is the random
+    /// id of a node's data directory. The group records it in order to detect a member that has lost its disk.
     ///
     /// A member keeps its recorded incarnation while it is in the old or the new half of a joint configuration. A voter of the old
     /// half still votes, so it must keep the data directory that holds its earlier votes.

@@ -16,6 +16,8 @@
 //!
 //! The recovery keeps every entry that a survivor knows to be committed, because a survivor refuses a candidate that lacks one.
 //!
+//! The submodules are:
+//!
 //! | Part | Subject |
 //! |---|---|
 //! | `recovery/preconditions.rs` | The reasons to refuse a recovery |
@@ -60,9 +62,9 @@ impl Group {
         }
     }
 
-    /// Whether this replica's recovery excludes that node. The replica ignores the messages of such a node. Otherwise:
+    /// Whether this replica's recovery excludes that node. The replica ignores such a node's messages, to prevent this sequence:
     ///
-    /// 1. The replica's rejection of a message reveals the new term to members that were considered lost.
+    /// 1. The replica rejects a lost member's message, and so reveals the new term to the lost members.
     /// 2. These members elect a leader in a higher term.
     /// 3. That leader deposes the survivors' leader.
     pub(in crate::raft) fn own_recovery_excludes(&self, node: NodeId) -> bool {

@@ -8,10 +8,10 @@
 //! 4. When a quorum has sent notices, the replica tells its node to delete it (`maybe_finish_removal`).
 //!
 //! A notice holds a **report**: the sender's membership, its applied index, and a summary of its log. A **membership** is a configuration
-//! with the members' addresses and the index of its last change. Two other messages hold a report too, `CommitNotice` and
-//! `HistoryResponse`. Any report whose membership lacks the replica counts as a removal notice.
+//! with the members' addresses and the index of its last change. Any report whose membership lacks the replica counts as a removal
+//! notice, even if another message (`CommitNotice` or `HistoryResponse`) carries it.
 //!
-//! This file has the state, and steps 1 and 2.
+//! This file has the state, and steps 1 and 2. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -24,21 +24,9 @@
 //! A removal notice also tells a replica that the group continues without it in these cases:
 //!
 //! - The replica is [**quarantined**](super::quarantine): it may have lost votes or entries, and has asked for its own removal.
-//! - The node's disk was **wiped**. Each data directory has a random id, its [**incarnation**](super::incarnation), which the
-//!   membership records. After a wipe, the membership has an **other incarnation** of the node: the id of the earlier directory.
-//! - An operator has forced a minority of the group to continue alone, which is a [**quorum recovery**](super::recovery). Each
-//!   recovery raises the term by a large, fixed amount, so [`recovery_count`](super::recovery::recovery_count) can derive the number
-//!   of recoveries from a term.
-//!
-//! # Joining replicas
-//!
-//! A new replica is not in the configuration either, but must not conclude that it was removed. Two independent conditions both hold
-//! for a new replica:
-//!
-//! | Condition | Meaning | Also holds for |
-//! |---|---|---|
-//! | `is_joining` | The replica accepts no entries until it has installed a first snapshot | A quarantined replica |
-//! | `is_join_pending` | The node has asked for a role that it does not have yet | A learner that waits for its promotion |
+//! - The node's disk was wiped. Each data directory has a random id, its [**incarnation**](super::incarnation), and the membership
+//!   still records the id of the earlier directory.
+//! - An operator has forced a minority of the group to continue alone ([quorum recovery](super::recovery)).
 
 mod commit_notice;
 mod deletion;
@@ -116,8 +104,11 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        // A new replica that waits to be added does not ask. A learner that waits for its promotion does ask: the promotion may be
-        // committed without its knowledge, and the group may have no other possible leader.
+        // A new replica is not in the configuration either, but must not conclude that it was removed, so it does not ask. It has no
+        // first snapshot yet (`is_joining`), and waits for a role that it has requested (`is_join_pending`).
+        //
+        // A learner that waits for its promotion meets only the second condition, and does ask. The promotion may be committed without
+        // its knowledge, and the group may have no other possible leader.
         let is_new_replica = self.is_joining() && self.is_join_pending();
         let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
         // A replica also asks periodically while the group has not recorded its incarnation.
@@ -146,13 +137,13 @@ impl Group {
         self.is_joining() || !self.configuration.contains(self.node)
     }
 
-    /// Responds to a `MembershipRequest`. A sender outside the configuration gets a removal notice. A member gets a commit notice if
-    /// this replica is a voter without a leader, and no response otherwise.
+    /// Responds to a `MembershipRequest`. A sender outside the configuration gets a removal notice. A member gets a response only if
+    /// this replica is a voter without a leader. That response is a `CommitNotice`, from which the member learns the commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // This request may mean that the sender is failing: a failing peer sends `WakeUp`, and both messages have the same encoding.
-            // The leader of an idle group must therefore get a new response from the sender before it stops its heartbeats
-            // (`quiescence.rs`).
+            // The leader of an idle group stops its heartbeats after its peers have responded to one (`quiescence.rs`). This sender's
+            // response no longer counts, because the sender may be failing: a failing peer sends `WakeUp`, which has the same encoding
+            // as this request.
             leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {
@@ -162,8 +153,8 @@ impl Group {
         }
     }
 
-    /// Sends this replica's report once the reported state is durable. `to_rpc` wraps the report in a message. A joining replica
-    /// sends nothing.
+    /// Sends this replica's report once the reported state is durable. `to_rpc` wraps the report in a message. A joining or
+    /// quarantined replica sends nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, to_rpc: fn(Report) -> Rpc) {
         if self.is_joining() {
             return;

@@ -55,11 +55,11 @@ struct AwaitingMembership {
     /// - A quarantined replica accepts a removal notice only if the sender has applied up to the barrier. An older notice may concern
     ///   an earlier removal, after which the replica has rejoined.
     barrier: Barrier,
-    /// A joining replica's estimate of when the group added it. The replica has no current membership that could tell, so it keeps the
-    /// highest index in a leader's messages: the commit index of an append, or the index assigned to a forwarded proposal.
-    /// The value is `None` until a leader has sent a message, and zero after heartbeats alone.
+    /// The highest log index that a leader has reported to this joining replica. Two messages report one: an append has the commit
+    /// index, and the response to a forwarded proposal has that proposal's index. The value is `None` until a leader has sent a
+    /// message, and zero after heartbeats alone.
     ///
-    /// The value has three uses:
+    /// The replica does not know the index of the configuration change that added it, and uses this value as an estimate:
     ///
     /// - The replica ignores a removal notice from a peer that has applied less, because that peer may not know of the addition.
     /// - The replica's request to leave carries the index. The leader refuses the request if the membership has changed at a later

@@ -1,4 +1,6 @@
 //! The removal of entries that a snapshot covers (Raft §7): a prefix of the log, or all of it.
+//!
+//! Both methods change only the log in memory. The fields `restart_after` and `compact_to` record the change for the next write to storage.
 
 use super::{RaftLog, Scan};
 use crate::raft::log::cache::Cache;
@@ -6,7 +8,10 @@ use crate::types::{Index, Term};
 
 impl RaftLog {
     /// Discards the whole log, and continues after a snapshot whose last entry has this index and term (Raft §7). The log must not
-    /// hold that entry. The durable index is zero until the next write has replaced the stored log.
+    /// hold that entry.
+    ///
+    /// All pending work and all failures of the old log are forgotten. The durable index is zero until the next write has replaced
+    /// the stored log.
     pub fn restart_after(&mut self, index: Index, term: Term) {
         assert!(index > self.commit, "a snapshot below the commit index");
         self.compacted = (index, term);
@@ -42,10 +47,12 @@ impl RaftLog {
             return false;
         };
         self.compacted = (index, term);
+        // `unreadable` is the last entry that storage has failed to read, or zero if there is none.
         if self.unreadable <= index {
             self.unreadable = Index::ZERO;
         }
-        // The first run in `terms` is fully compacted if the second run starts at or before the first remaining entry.
+        // `terms` has the first index and the term of each run of entries with the same term. The first run is fully compacted if
+        // the second run starts at or before the first remaining entry.
         while self
             .terms
             .get(1)

@@ -1,4 +1,6 @@
 //! Reads of entries from the cache or from storage, and the rules by which entries leave the cache.
+//!
+//! The cache holds the newest entries in *blocks*, which are encoded runs of consecutive entries.
 
 use super::RaftLog;
 use crate::block::Block;
@@ -16,7 +18,7 @@ impl RaftLog {
         max_bytes: usize,
         source: &mut dyn Source,
     ) -> Result<Vec<Block>, LogError> {
-        self.seal();
+        self.seal(); // encodes a leader's newest entries as a block, which puts them into the cache
         let first_cached = self.cache.first().unwrap_or(self.last.next());
         if first < first_cached {
             return source.blocks(first, last.min(first_cached.prev()), max_bytes);

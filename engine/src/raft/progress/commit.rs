@@ -21,8 +21,8 @@ impl Progress {
 
     /// Whether a newer commit index should be sent to the peer at once, and not only with the next append or heartbeat.
     ///
-    /// That holds until the peer was sent two commit indexes: the one that its clients wait for, and `urgent_commit`. The leader chooses
-    /// `urgent_commit` for all peers, for example as the index of its last configuration change.
+    /// That holds while the sent commit index is below the index that the peer's clients wait for, or below `urgent_commit`. The leader
+    /// chooses `urgent_commit` for all peers, for example as the index of its last configuration change.
     pub(in crate::raft) fn needs_commit_at_once(&self, urgent_commit: Index) -> bool {
         self.sent_commit < self.client_awaited_commit.max(urgent_commit)
     }

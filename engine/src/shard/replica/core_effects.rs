@@ -3,8 +3,12 @@
 //! The effects are collected at the end of a **turn**, which is one iteration of the shard's event loop. Committed entries go to the
 //! **apply stage**, the worker that runs the state machine.
 //!
-//! A replica may have data that its group lacks, for example after an operator has continued the group without it. That data is
-//! **exported** (saved to a file) before it is deleted or overwritten.
+//! The shard calls `collect_effects` for each replica that is marked as dirty. That method has four steps:
+//!
+//! 1. It gives the core the inputs that were deferred: ticks, proposals and reads.
+//! 2. It takes the core's effects (`take_core_effects`).
+//! 3. It adds the core's log write to the shard's batch of writes.
+//! 4. It handles the other effects (`dispatch_effects`).
 
 use super::Replica;
 use crate::error::ReadError;
@@ -29,9 +33,9 @@ impl<P, R> Replica<P, R> {
         writes: &mut MergedWrites,
     ) {
         self.is_dirty = false;
-        self.pass_skipped_ticks(turn.ticks);
-        self.load.add(turn.ticks, 1);
-        self.release_held_proposals(turn);
+        self.pass_skipped_ticks(turn.ticks); // an idle replica skips ticks, and catches up here
+        self.load.add(turn.ticks, 1); // measures the group's load, for balancing between shards
+        self.release_held_proposals(turn); // proposals may have been delayed, so that this group does not slow down the others
         self.start_reads(turn);
         self.rejoin_if_rolled_back(turn); // acts only if the disk was replaced by an older copy
         let mut effects = self.take_core_effects(turn);
@@ -66,7 +70,7 @@ impl<P, R> Replica<P, R> {
         turn.spare_effects = Some(effects);
         // A replica that cannot apply entries must still put committed configuration changes into effect.
         self.reconfigure_without_state(turn);
-        // The state of finished transitions is freed, which keeps the replica small.
+        // `transitions` holds the state of a membership change, a repair or a move to another shard. Freeing it keeps the replica small.
         self.transitions
             .take_if(|transitions| transitions.is_finished());
         // A periodic sweep releases the entries, files and disk reservations that the replica no longer needs.
@@ -82,7 +86,7 @@ impl<P, R> Replica<P, R> {
         let uncommitted = self.raft.uncommitted_bytes() + held_bytes;
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
-        let is_moving = self.is_moving();
+        let is_moving = self.is_moving(); // a replica applies no entries while it moves to another shard
         // The core does no I/O, so it gets stored entries and snapshots through `source`. `fetches` are the reads from the disk.
         // `rewrites` counts the log's truncations and installed snapshots, which make the result of an earlier read stale.
         let mut source = ReplicaSource {
@@ -92,8 +96,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // This call acts only if the log conflicts with a peer's, for example after the group was bootstrapped twice. It then searches
-        // the log for commands with client data, because the replica may be deleted only if it has none.
+        // The log may conflict with a peer's, for example after the group was bootstrapped twice. Such a replica may be deleted only if
+        // its log holds no client data, so this call searches the log. It does nothing if there is no conflict.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -136,7 +140,8 @@ impl<P, R> Replica<P, R> {
         if let Some(membership) = effects.left.take() {
             self.on_removed_from_group(turn, *membership);
         }
-        // The next three calls do nothing for a healthy member.
+        // The next three calls do nothing for a healthy member. An *export* saves a replica's data to a file before that data is deleted
+        // or overwritten, because the group may lack some of it.
         self.advance_rejoin(turn); // acts after the disk was wiped or rolled back, so that the replica joins its group again
         self.handle_conflict_or_waiting_leave(turn); // acts if the log conflicts with a peer's, or a `Leave` call waits for an export
         self.maybe_export_unverified_replica(turn); // acts if the replica is too far behind to verify its log against the group's
@@ -167,8 +172,8 @@ impl<P, R> Replica<P, R> {
     fn on_removed_from_group(&mut self, turn: &mut Turn<P, R>, membership: Membership) {
         if turn.supervision.has_control_plane() && self.raft.is_excluded_by_recovery() {
             // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. An outcast stops, and
-            // stays until the control plane (the layer that manages the node's groups) has exported its data. Without a control plane,
-            // the next branch handles an outcast like any other removed replica.
+            // stays until the control plane (the layer that manages the node's groups) has saved its data to a file. Without a control
+            // plane, the next branch handles an outcast like any other removed replica.
             self.stop_as_outcast(turn);
         } else {
             self.delete_or_keep_for_export(turn, membership);

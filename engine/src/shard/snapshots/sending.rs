@@ -1,6 +1,7 @@
 //! Passes a replica's messages and snapshots to the transport, and follows the progress of each snapshot transfer.
 //!
-//! The **core** (`self.raft`) is the replica's Raft logic. A **witness** is a voter without state.
+//! A **shard** is an event loop that runs many replicas, and a **turn** is one iteration of that loop. The **core** (`self.raft`) is a
+//! replica's Raft logic.
 
 use crate::events::SnapshotEvent;
 use crate::raft::effects::{Input, SnapshotOutcome};
@@ -12,7 +13,7 @@ use crate::snapshot::{SnapshotSending, SnapshotTask, Travelling};
 
 impl<P, R> Replica<P, R> {
     /// Moves the core's messages to the turn's output. `InstallSnapshot` messages go into a separate list, to be sent with their
-    /// files. A witness stores no state, so it gets the message without a file.
+    /// files. A witness (a voter without state machine data) gets the message without a file.
     pub(in crate::shard) fn queue_messages(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -45,6 +46,7 @@ impl<P, R> Shard<P, R> {
             SnapshotSending::Started => {
                 turn.running_transfers.insert(transfer);
                 turn.emit_snapshot_event(group, index, SnapshotEvent::SendStarted(to));
+                // `retention` tracks the snapshot files that are kept only for peers, and must learn that the file is in use.
                 self.with_replica(group, |replica, _| replica.retention.on_transfer());
                 return;
             }
@@ -60,7 +62,7 @@ impl<P, R> Shard<P, R> {
             return;
         };
         if status == SnapshotSending::Completed {
-            replica.reservation.on_transfer_completed();
+            replica.reservation.on_transfer_completed(); // frees the replica's transfer slot
         }
         // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore verified
         // only if the failure suggests corruption (`Suspect`). A file other than the newest is not verified, because it will be deleted.

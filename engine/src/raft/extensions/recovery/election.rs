@@ -1,6 +1,7 @@
-//! The election of a quorum recovery: a pre-vote and a vote among the remaining members, the **survivors**.
+//! The election of a quorum recovery, in which an operator shrinks a group that has lost its quorum to the remaining members, the
+//! **survivors**.
 //!
-//! Both must be unanimous. The replica gives up when a survivor refuses its vote, or does not respond.
+//! A pre-vote and a vote must both be unanimous. The replica gives up when a survivor refuses its vote, or does not respond.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it.
     ///
-    /// The caller must already have checked the operator's `RecoveryBasis`. This method repeats only the other checks.
+    /// The caller must already have checked that the replica's membership and last entry (`RecoveryBasis`) are those that the operator
+    /// has seen. This method repeats only the other checks.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.recovery_basis()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
@@ -66,8 +68,8 @@ impl Group {
     ///
     /// This replica's own vote is counted later, when it is durable.
     ///
-    /// The pre-vote keeps a failed recovery from raising the term. That matters when two diverged copies of a group meet, because
-    /// only the copy whose term shows more recoveries (`recovery_count`) continues. Without the pre-vote:
+    /// Each recovery adds `TERM_LEAP` to the term, so a term shows the number of recoveries. When two diverged copies of a group meet,
+    /// only the copy with more recoveries continues. A failed recovery must therefore not raise the term. Without the pre-vote:
     ///
     /// 1. A recovery on replica A fails, but A keeps the high term.
     /// 2. A second recovery, on replica B, succeeds and excludes A.
@@ -122,7 +124,7 @@ impl Group {
 
     /// Counts a survivor's pre-vote or vote, and takes the next step once all survivors have granted it. Any refusal ends the recovery.
     ///
-    /// A witness's refusal counts too, because the witness may know a committed entry that this replica would replace.
+    /// The refusal of a witness (a voter without data) counts too, because it may know a committed entry that this replica would replace.
     pub(in crate::raft) fn count_survivor_vote(&mut self, from: NodeId, granted: bool) {
         if !granted {
             tracing::error!(group = %self.id, node = %from, "the recovery ends, because a survivor refuses its vote: it has a more complete log, or waits for the group's state");
