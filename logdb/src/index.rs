@@ -41,8 +41,8 @@ impl Index {
         self.groups.get(&group).map(Box::as_ref)
     }
 
-    /// Prefetches into the CPU cache what the writes after `writes[nth]` will need: their groups, newest spans and blocks.
-    /// The caller calls this once for each write, in order.
+    /// Prefetches into the CPU cache what the writes after `writes[nth]` will need: each write's blocks, its group, and that group's newest
+    /// *span* (the index's record of a run of entries). The method is called once for each write, in order.
     pub(crate) fn prefetch(&self, writes: &[GroupWrite], nth: usize) {
         /// The number of groups that are looked up in a row, so that their cache misses overlap.
         const LOOKAHEAD_GROUPS: usize = 8;

@@ -1,8 +1,10 @@
 //! Repairs the log of a stopped node, so that the node can start with its intact groups.
 //!
-//! The log holds the entries of all groups in a sequence of *segment* files. [`plan_repair`] lists the *affected* groups, which may
-//! have lost data. The operator confirms that list by passing it to [`repair`], which *quarantines* those groups: it discards their
-//! entries, and each of these replicas must get its data back from the other members.
+//! The log holds the entries of all groups in a sequence of *segment* files. A segment consists of *batches*, one for each write, with
+//! rising sequence numbers. Corruption may destroy only some entries of a batch, or make the whole batch unreadable (*lost*).
+//!
+//! [`plan_repair`] lists the *affected* groups, which may have lost data. The operator confirms that list by passing it to [`repair`],
+//! which *quarantines* those groups: it discards their entries, and each of these replicas must get its data back from the other members.
 //!
 //! A repair has three steps:
 //!
@@ -10,9 +12,6 @@
 //! 2. It scans the log without the holes, and finds the groups that it cannot prove intact ([`classify`]).
 //! 3. It saves a durable copy of each corrupt segment. It then records the holes and the quarantined groups in the file `REPAIR`,
 //!    with one atomic rename. Later scans of the log read that file, and skip the holes.
-//!
-//! A segment consists of *batches*, one for each write, with rising sequence numbers. A batch is *lost* if the corruption goes beyond its
-//! blocks of entries.
 //!
 //! The repair changes nothing until the first two steps are complete, and it deletes no file.
 
@@ -54,7 +53,8 @@ pub struct RepairPlan {
     pub segments: Vec<SegmentId>,
 }
 
-/// A callback that returns the new description of a quarantined group, given the group's last readable description, if any.
+/// A callback that returns the new *description* of a quarantined group, given the group's last readable one, if any. A description is
+/// the metadata that the engine stores for a group, such as its membership. The log does not interpret it.
 pub type Describe<'a> = &'a dyn Fn(GroupId, Option<&[u8]>) -> Bytes;
 
 /// Finds the corruption in a stopped node's log, without changing anything.
@@ -127,11 +127,12 @@ impl<'a> Survey<'a> {
         let earlier_repairs = Repairs::load(disk, incarnation)?;
         // The walk reads all segments, and finds the holes that no earlier repair has recorded.
         let findings = Walk::new(&scanner, &earlier_repairs)?.run()?;
-        // The scan rebuilds the index of the groups' data. A provisional repair, which is never stored, makes it skip the new holes.
+        // The scan rebuilds the index of the groups' data, and skips the holes of the repairs that it is given. The new holes are therefore
+        // passed as a provisional repair, which is never stored. `through` is the sequence number of the last batch that it covers.
         let mut repairs = earlier_repairs.clone();
         let provisional = Repair {
             through: findings.last_sequence,
-            segment: 0, // the segment of that batch, which this scan does not need
+            segment: 0, // the segment of batch `through`, which this scan does not need
             oldest: findings.oldest.0,
             holes: findings
                 .regions
@@ -160,7 +161,7 @@ impl<'a> Survey<'a> {
         Ok(survey)
     }
 
-    /// Whether whole batches are lost. They may have held the only items of a group.
+    /// Whether whole batches are lost. They may have held all the data of a group.
     fn may_hide_groups(&self) -> bool {
         let loses_batches = |region: &DamagedRegion| matches!(region.hole.loss, Loss::Bytes { .. });
         self.regions.iter().any(loses_batches)

@@ -80,7 +80,7 @@ pub enum Error {
         "expected node {expected} at the other end, found {found}: check the members' addresses"
     )]
     Node { expected: u32, found: u32 },
-    /// The node is on the list of refused nodes. A transport that is isolated, and so admits no peer yet, reports this for every node.
+    /// The node is on this node's list of refused nodes. An isolated transport, which admits no peer yet, reports this for every node.
     #[error("node {0} is among the refused nodes")]
     Banned(u32),
     /// The peer does not match the cluster's list of nodes, which binds each node id to one data directory. See
@@ -96,8 +96,8 @@ pub enum Error {
     /// The memory budget for partly received frames is exhausted; see [`crate::Config::receive_bytes`].
     #[error("unfinished frames of peers take all the memory that is set aside for them")]
     Overloaded,
-    /// The connection was refused for the given reason. The message names the peer, but either end may have refused. If it was the
-    /// peer, the peer's log has the details.
+    /// One end has refused the connection, for the given reason. That end may be this node, although the message says "the peer". If the
+    /// peer has refused, its log has the details.
     #[error("the peer refused the handshake: {0}")]
     Refused(&'static str),
     /// The peer cannot accept a snapshot now, because it is already receiving as many as it allows.

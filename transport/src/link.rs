@@ -1,12 +1,15 @@
 //! A link holds the state for one peer under one lock: its addresses, its current connection, and its send queue.
 //!
-//! The connection carries the Raft messages of all groups, packed into **frames**. A connection's **generation** is its serial number.
+//! The connection carries the Raft messages of all groups, packed into **frames**. A link's connections are numbered, and a connection's
+//! number is its **generation**.
 //!
-//! 1. The link gets an address, and its **dial task** tries to reach the peer (`addresses`).
-//! 2. A connection comes up, and later ends or is replaced (`lifecycle`).
-//! 3. While the connection is up, any thread may queue messages, and the connection's task takes them from the queue (`send`).
+//! This file has the state. Three submodules have the stages of a link's life:
 //!
-//! `common` has the state that all links share.
+//! 1. `addresses`: The link gets an address, and a background task, its **dial task**, tries to reach the peer.
+//! 2. `lifecycle`: A connection comes up, and later ends or is replaced.
+//! 3. `send`: While the connection is up, any thread may queue messages, and the connection's task takes them from the queue.
+//!
+//! The submodule `common` has the state that all links share.
 //!
 //! A link exists while it stores an address, its dial task runs, or a connection is up. [`crate::links`] creates and removes links.
 
@@ -63,15 +66,15 @@ pub struct Link {
 
 #[derive(Default)]
 struct State {
-    /// The peer's named and introduced addresses.
+    /// The peer's addresses: those that the memberships of this node's groups list, and the one that the peer itself has sent.
     addresses: Addresses,
     /// The generation of the newest connection. It rises with each connection, and at shutdown.
     generation: u64,
     /// The current connection, if one is up.
     connection: Option<Connection>,
-    /// Whether a task is dialling the peer or sending it introductions.
+    /// Whether the dial task runs. The task dials a peer with a higher id, and asks a peer with a lower id to dial this node.
     has_dial_task: bool,
-    /// Whether the observer has been notified that the peer is down, since the last connection came up.
+    /// Whether the engine has been notified that the peer is down, since the last connection came up.
     has_reported_down: bool,
     /// Whether an error that needs an operator, such as a wrong certificate, has been logged since the last connection came up.
     has_warned: bool,
@@ -83,11 +86,12 @@ struct Connection {
     /// The peer's data from the handshake.
     peer: Peer,
     queue: Queue,
-    /// Tracks the deferred messages, and decides when the next frame is due.
+    /// Tracks the messages that may wait briefly in order to share a frame, and decides when the next frame is due.
     deferral: Deferral,
     /// The metric for the size of `queue`.
     queue_gauge: Gauge,
-    /// The write half of the socket, for direct writes. The connection's task owns it, and sets this field when it starts.
+    /// The write half of the socket, through which a sending thread can write a frame itself. The connection's task owns the writer,
+    /// and sets this field when it starts.
     frame_writer: Weak<AsyncMutex<FrameWriter>>,
     /// Wakes the connection's task when it has a frame to send, or a timer to set.
     wake_task: Arc<Notify>,

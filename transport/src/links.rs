@@ -3,16 +3,13 @@
 //! Of two nodes, only the one with the lower id dials. Each link has one *dial task*. If the peer has the higher id, the task dials
 //! the peer. Otherwise it sends an *introduction* with this node's address, and the peer dials back ([`mod@crate::introduce`]).
 //!
-//! A peer's address has three possible sources:
+//! A link stores two kinds of address:
 //!
-//! | Source | Stored in | Set by |
-//! |---|---|---|
-//! | The memberships of this node's groups, which give *named* addresses | The link | [`Links::name`] |
-//! | The peer's introduction, which gives an *introduced* address | The link, until one dial of it fails | `Links::introduce` |
-//! | The cluster's registry of nodes, updated by handshakes with those nodes | This node's *address book* | Other modules |
+//! - The *named* addresses are those that the memberships of this node's groups list for the peer ([`Links::name`]).
+//! - The *introduced* address comes from the peer's introduction (`Links::introduce`). It is dropped after one failed dial.
 //!
-//! The dial task runs only while the link itself stores an address. The address book starts no task, but each dial tries the book's
-//! addresses before the link's.
+//! The dial task runs only while the link stores an address. Each dial first tries the node's *address book*, however. That book is
+//! separate from the links, and has the addresses from the cluster's registry of nodes, and from handshakes with those nodes.
 //!
 //! A peer may also dial this node before this node has an address for it. Its link then has a connection, but no address.
 //!
@@ -240,7 +237,7 @@ impl Links {
             let without_address = links.values().filter(|link| link.lacks_address());
             let max_without_address = self.common.config.unnamed_peers;
             if !links.contains_key(&node) && without_address.count() >= max_without_address {
-                // "No group names" a peer if no membership of this node's groups lists it.
+                // In this message, a group "names" a peer if the group's membership lists that peer.
                 return Err(Error::Refused(
                     "too many peers are connected that no group names",
                 ));
@@ -297,8 +294,10 @@ async fn dial_forever(link: &Link) {
     }
 }
 
-/// Returns the address at which a dial of `address` has reached the peer. A dial tries the address book first, so the book's best
-/// address counts as the one that worked if it differs from `address`. The link's own addresses then stay unchanged.
+/// Returns the address at which a successful dial has reached the peer. `address` is the link's address for that dial.
+///
+/// A dial tries the address book first. If the book's best address differs from `address`, the book's is taken to be the one that
+/// worked. `Reached::Told` reports such an address, and leaves the link's own addresses unchanged.
 fn reached_by_dial(link: &Link, address: PeerAddress) -> Reached {
     match link.common.admission.book.best(link.node) {
         Some(in_book) if in_book != address => Reached::Told(in_book),

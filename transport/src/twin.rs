@@ -19,7 +19,8 @@
 //! | Neither | The member may only be restarting. | Allowed if no twin was ever detected, or if the operator has requested the join |
 //!
 //! A process *detects* a twin if its own dial reaches the twin, or if a peer refuses the process with `Error::Duplicate`. A detection
-//! forbids every replacement for the *validity period*, 4 s by default. A dial's result is reused for a period of the same length.
+//! overrides the table: it forbids every replacement for one *validity period*, 4 s by default. The result of a dial also stays valid
+//! for one such period.
 //!
 //! A process whose dial reaches a twin also *yields*: it closes and refuses all connections for a while. It could otherwise connect to
 //! the peers first when the real member restarts, and so lock that member out.
@@ -47,7 +48,7 @@ const VALIDITY_IN_MAX_BACKOFFS: u32 = 2;
 /// process therefore yields without a gap for as long as the twin runs.
 const YIELD_PERIODS: u32 = 3;
 
-/// This process's evidence of a twin.
+/// This process's evidence of a twin. All connections share one instance, `common.admission.twin`.
 #[derive(Default)]
 pub(crate) struct TwinEvidence {
     /// When this process last detected a twin.

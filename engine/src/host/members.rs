@@ -55,9 +55,9 @@ impl<M: StateMachine> Host<M> {
     /// random id, which the other members record. They notice that the id has changed, so the empty replica does not count towards
     /// the quorum until it has rejoined.
     ///
-    /// This protection fails, and committed entries can be lost, if both of these conditions hold:
-    /// - The nodes that lost their data form a majority, alone or with members that never recorded the ids of the lost directories.
-    /// - That majority elects a leader before any other member contacts it.
+    /// This protection fails, and committed entries can be lost, if a majority that cannot notice the change elects a leader before any
+    /// other member contacts it. Such a majority consists of nodes that have lost their data, and possibly of members that never recorded
+    /// the ids of the lost directories.
     ///
     /// To avoid this risk, give a node that has lost its data a new node id.
     pub async fn bootstrap(

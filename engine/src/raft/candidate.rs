@@ -10,13 +10,14 @@
 //! A pre-vote tests whether an election could be won, without raising any term (Raft thesis §9.6). A replica that returns from a
 //! partition therefore cannot depose a working leader.
 //!
+//! `campaign` starts a campaign. A voter responds in `on_pre_vote` and `on_request_vote`, and `tally_votes` decides the outcome.
+//!
 //! These additions to the Raft paper appear below:
 //!
 //! - A *joining* replica is a new member that has not received the group's state yet. It first asks the group for its last committed
 //!   entry, the *barrier*, and votes only for candidates that have this entry.
 //! - A *quorum recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the
 //!   *survivors*).
-//! - An *incarnation* is the random id of a node's data directory. The membership records it, so that the group notices a wiped disk.
 //! - With lease reads, each response to the leader is a *promise*: the follower grants no vote during the next election timeout.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,9 +34,9 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote is attached to a disk write. The vote counts only when that write is durable.
+    /// Whether the candidate's own vote is queued behind the disk writes. That vote counts only when the writes are durable.
     ///
-    /// A pre-candidate's own vote is queued in the same way, but is not stored. It counts when all earlier writes are durable.
+    /// In an election, the writes include the vote itself. In a pre-vote, the vote is not stored, and only waits for earlier writes.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -90,7 +91,7 @@ impl Group {
             && self.hard_state.term < Term(u64::MAX)
     }
 
-    /// Whether this replica is campaigning for a quorum recovery. `survivors()` alone does not tell, because it stays set on the winner.
+    /// Whether this replica is campaigning for a quorum recovery. A leader is excluded, because the winner still has `survivors()`.
     pub(super) fn is_recovery_candidate(&self) -> bool {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
@@ -226,10 +227,12 @@ impl Group {
     ///
     /// The three checks, in order:
     ///
-    /// 1. This replica may vote at all. If a membership records another incarnation of this node, the replica may have forgotten
-    ///    entries. It then votes only for a candidate that has applied a later membership than that one.
-    /// 2. The candidate's configuration is recent enough. For a joining replica, its index must have reached the barrier. Any other
-    ///    replica accepts a configuration that is older than its own only if its own still lists the candidate as a voter.
+    /// 1. This replica may vote at all. A replica whose disk was wiped may have forgotten entries. It learns of the wipe from a
+    ///    membership that lists its node with another *incarnation* (id of the data directory). It then votes only for a candidate that
+    ///    has applied a newer membership than that one.
+    /// 2. The candidate's configuration is recent enough:
+    ///    - A joining replica requires that the index of that configuration has reached the barrier.
+    ///    - Any other replica refuses a candidate that has an older configuration, and is not a voter in the replica's own.
     /// 3. The candidate's log is up to date (Raft §5.4.1).
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)

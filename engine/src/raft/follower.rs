@@ -38,8 +38,8 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            // The replica takes no entries. It notes the leader's commit index in order to recognise outdated reports of its own removal:
-            // those from peers that have applied less than that index.
+            // A joining replica takes no entries, but notes the leader's commit index. A peer that has applied less than that index may
+            // not know that this replica was added, so the replica will ignore that peer's claim that it is not a member.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
@@ -150,7 +150,7 @@ impl Group {
         if !self.follow(from) {
             return;
         }
-        // A joining replica notes that a leader has made contact. The call keeps the highest index so far, so zero changes no index.
+        // A joining replica notes that a leader has made contact. Passing zero leaves the index that `on_append` has noted unchanged.
         self.lifecycle.record_leader_index_if_joining(Index::ZERO);
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
@@ -177,12 +177,9 @@ impl Group {
     /// Responds to a heartbeat. A response counts for a quorum, so a joining replica stays silent until it has learned the group's
     /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
-    /// With read leases, the response is also a promise to grant no vote during the next election timeout. That promise must survive
-    /// a restart, although it is not stored:
-    ///
-    /// 1. A restarted replica assumes that it has made a promise if its stored term is above zero.
-    /// 2. Some term must therefore be on disk before the response is sent.
-    /// 3. A log with a durable entry has a term on disk. With any other log, the response waits for the pending writes.
+    /// With read leases, the response is also a promise to grant no vote during the next election timeout. The promise is not stored.
+    /// Instead, a restarted replica assumes that it has made one if its stored term is above zero. A term must therefore be on disk
+    /// before the response is sent. That is certain if the log has a durable entry. Otherwise, the response waits for the pending writes.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {
             return;

@@ -3,22 +3,23 @@
 //! A node runs its groups on several event loops, called shards. They share one [`LeaderBalance`], which counts the groups that the
 //! node leads. It also computes the node's **limit**, the number of groups that the node should lead at most.
 //!
-//! Leaderships move in two ways:
+//! Only a voter that stores data is **eligible** to lead. Leaderships move between eligible voters in two ways:
 //!
 //! - A group's id selects one voter as its [preferred leader](crate::raft::extensions::placement). If that voter does not lead, it
-//!   sends the leader a **request** for the leadership. The first request waits for `lead_again_ticks`, a setting of the node. The
-//!   delay doubles after each unsuccessful request.
-//! - A node above its limit sends other voters **offers** of some leaderships. A voter accepts an offer by sending a request.
+//!   sends the leader a **request** for the leadership (`request_leaderships`). The first request waits for `lead_again_ticks`, a
+//!   setting of the node. The delay doubles after each unsuccessful request.
+//! - A node above its limit sends other voters **offers** of some leaderships (`offer_leaderships`). A voter accepts an offer by
+//!   sending a request.
 //!
 //! Setting `lead_again_ticks` to 0 disables both ways.
 //!
-//! A leadership can also arrive **unrequested**, because an operator has moved it, or because the former leader is shutting down or
-//! has a failing disk. The new leader does not offer such a leadership, because that could undo the transfer. This restriction ends
-//! with any of these events:
+//! Balancing must not undo a transfer that had another cause, such as an operator's command, a shutdown or a failing disk. Suppose
+//! that node A hands a group to node B for such a cause. B has received that leadership **unrequested**, and does not offer it to
+//! any node until one of these events:
 //!
-//! - The former leader sends a **notice** that it is willing to lead again.
-//! - The connection to the former leader ends.
-//! - After a membership change, the former leader is no longer **eligible** to lead. Only a voter that stores data is eligible.
+//! - A sends a **notice** that it is willing to lead again.
+//! - B's connection to A ends.
+//! - A membership change makes A ineligible.
 //!
 //! Offers, requests and notices are all the same message, `WantLeadership`. Its meaning depends on its sender:
 //!
@@ -90,7 +91,7 @@ impl<P, R> Replica<P, R> {
             possible_leaders: u8::try_from(possible_leaders).unwrap_or(u8::MAX),
             is_preferred: self.raft.is_preferred(node),
             leads: self.raft.leader() == Some(node),
-            // Transfers that served a leadership request do not count here.
+            // Whether this replica has handed its leadership away for a cause other than balancing.
             has_transferred_leadership: self.raft.has_transferred_leadership(),
         });
         let mut leader_balance = turn.leader_balance.lock();
@@ -219,8 +220,9 @@ impl<P, R> Shard<P, R> {
             let wants_leadership =
                 replica.raft.should_request_leadership() && replica.is_fit_to_lead(turn);
             if wants_leadership {
-                // The request may normally take the node above its limit, because the node can then offer groups that prefer other nodes.
-                // That is impossible if too many groups prefer this node, such as 12 with a limit of 10. The limit then applies.
+                // The limit normally does not stop this request, because the node can later offer groups that prefer other nodes.
+                // If 12 groups prefer a node whose limit is 10, however, such offers cannot bring it back to the limit. That node
+                // sends requests only while it is below its limit.
                 let mut leader_balance = turn.leader_balance.lock();
                 let is_allowed = leader_balance.limit_allows_preferred_request();
                 if is_allowed {

@@ -1,8 +1,9 @@
 //! Moves a group from an overloaded shard to another shard of the same node.
 //!
-//! A shard is an event loop that runs many groups. Its **apply stage** is the worker that applies their committed entries. That
-//! worker keeps each group's [`ApplyState`]: its last applied entry and its waiting proposals. The apply state moves
-//! with the group. A shard receives all its work as inputs, and each of the three steps of a move is named after its [`ShardInput`]:
+//! A shard is an event loop that runs many groups. Its **apply stage** is the worker that applies their committed entries. That worker
+//! keeps each group's [`ApplyState`]: its last applied entry and its waiting proposals. The apply state moves with the group.
+//!
+//! A move has three steps, each named after the [`ShardInput`] that belongs to it:
 //!
 //! ```text
 //! 1. Move      The source shard stops applying the group's entries, and asks its apply stage for the apply state.
@@ -106,8 +107,8 @@ impl<P, R> Replica<P, R> {
             turn.out.apply.push(task);
         }
         if self.raft.is_stopped() {
-            // The replica has left its group during the move, and was stopped. Its waiting proposals could not be failed until now.
-            // A stopped replica is kept until its data is exported, hence the name of this method.
+            // The replica has left its group during the move, and is kept only until its data is exported to a file. Its waiting
+            // proposals can be failed only now, when the apply stage has them again.
             self.fail_requests_before_export(turn);
         }
         self.mark_dirty(turn);

@@ -5,21 +5,21 @@
 //! **uncounted**: it does not count towards a quorum. A rejoin makes it count again:
 //!
 //! 1. A peer reports a membership that has this node's former incarnation. The replica stops serving clients (`advance_rejoin`).
-//! 2. The replica chooses the role and address with which it will return, its `desired_member` (`on_uncounted`). The default is what
-//!    the group has recorded. The application can override both in a `Join` call, or the address in a `Bootstrap` call.
+//! 2. The replica chooses the role and address with which it will return, its `desired_member` (`on_uncounted`). By default, it keeps
+//!    those that the group has recorded.
 //! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
-//! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A voter with data starts as a learner.
+//! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A future voter with data starts as a learner.
 //! 5. The rejoin ends when the replica has its desired role and address (`end_rejoin`). The replica then serves again.
 //!
 //! A disk that was rolled back to an older copy keeps its incarnation, but may have lost votes or entries. Its replica is
 //! **quarantined**: it takes no part in Raft (`raft/extensions/quarantine.rs`). It then rejoins in the same way.
 //!
-//! The replica's Raft logic, its **core** (the field `raft`), sends the join requests. `raft.rejoins_as()` returns the `desired_member`
-//! during a rejoin, and `None` otherwise. The log stores that value too, so that the rejoin continues after a restart. Otherwise a node
-//! that restarts as a learner would never be promoted, and the group would lack a voter.
+//! The code uses these names:
 //!
-//! A **shard** is the event loop that runs the replica. The parameter `turn` holds the state that all replicas of a shard share.
-//! `transitions()` holds the application's `Join` and `Leave` calls that wait for a response.
+//! - `raft` is the replica's Raft logic, its **core**. The core sends the join requests.
+//! - `raft.rejoins_as()` is the `desired_member` during a rejoin, and `None` otherwise.
+//! - `turn` is the state that all replicas of one **shard** (event loop) share.
+//! - `transitions()` holds the application's `Join` and `Leave` calls that wait for a response.
 
 use super::Shard;
 use super::membership::changed_nodes;
@@ -50,7 +50,7 @@ impl<P, R> Replica<P, R> {
         self.raft.rejoins_as().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
 
-    /// Returns the reason why the replica does not serve during its rejoin. A `Withdrawal` is such a reason.
+    /// Returns the reason (`Withdrawal`) why the replica serves no clients during its rejoin.
     pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
         if self.raft.is_quarantined() {
             Withdrawal::RolledBack
@@ -73,12 +73,11 @@ impl<P, R> Replica<P, R> {
 
     /// Makes the replica stop serving, and ask to join with the role and address in `desired_member`.
     ///
-    /// The function is called in two cases:
+    /// The function starts a rejoin after the disk was rolled back. It also resumes a rejoin when a replica is created or loaded, if the
+    /// log has a stored `desired_member`. Without that stored value, a node that restarts as a learner would never be promoted, and the
+    /// group would lack a voter.
     ///
-    /// - The disk was rolled back.
-    /// - A replica was just created or loaded, and its stored metadata records a rejoin.
-    ///
-    /// The stored record may be left over from a completed rejoin, because only the next membership change erases it. The replica then
+    /// The stored value may be left over from a completed rejoin, because only the next membership change erases it. The replica then
     /// has its desired role and address already, and the call does nothing.
     pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.is_member_as(&desired_member) {
@@ -152,8 +151,9 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` chooses the desired role and address, or returns `None` while the deletion is unsafe. If the replica may have
-        // data, the deletion is safe only after a quorum has confirmed that the replica is uncounted.
+        // `rejoin_member` chooses the desired role and address. The application can override both in a `Join` call, or the address in a
+        // `Bootstrap` call. The result is `None` while the deletion is unsafe: a replica that may have data is deleted only after a
+        // quorum has confirmed that it is uncounted.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -201,11 +201,11 @@ impl<P, R> Shard<P, R> {
     /// Returns `None` for any other message.
     ///
     /// The former incarnation may still be running in another process, a *twin*, which a rejoin must not replace. The transport
-    /// therefore checks for a twin before the request is sent (`transport/src/twin.rs`):
+    /// therefore uses the two values to check for a twin before the request is sent (`transport/src/twin.rs`):
     ///
     /// - `address` is the one that the group has recorded for this node. The request is dropped if a twin responds there.
-    /// - `has_join_caller` is whether the application waits in a `Join` call. A twin that has responded earlier, but is silent now, may
-    ///   just be restarting. Only an explicit `Join` call may replace such a twin.
+    /// - `has_join_caller` is whether the application waits in a `Join` call. If a twin has responded earlier but is silent now, it may
+    ///   just be restarting. The request is then sent only if this flag is true.
     pub(crate) fn address_to_check_for_twin(
         &self,
         envelope: &Envelope,

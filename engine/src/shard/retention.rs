@@ -4,8 +4,8 @@
 //! and deletes what is no longer needed. `Shard::maybe_sweep` is the entry point. A sweep does not wake idle groups.
 //!
 //! - The module `backlog` compacts the **backlog**: the log entries that are kept only for peers.
-//! - The module `files` deletes snapshot files. The disk space of a new file is a **loan** from the node's
-//!   [account of free disk space](crate::space).
+//! - The module `files` deletes snapshot files. The disk space of a new file is a **loan**: the node's
+//!   [account of free disk space](crate::space) may demand it back, until the replica makes it permanent with `end_loans`.
 
 mod backlog;
 mod files;
@@ -174,7 +174,8 @@ impl<P, R> Shard<P, R> {
         self.turn
             .peer_budget
             .report_waiting_for_space(self.id, waiting_for_space);
-        // Each call gives up only the slowest peer of a group, so several calls may be needed to meet the budget.
+        // The backlogs of all groups share a size limit, the budget. Each call drops only the entries that a group keeps for its slowest
+        // peer, so several calls may be needed to meet the budget.
         while self.enforce_budget() {}
     }
 }

@@ -1,4 +1,7 @@
-//! Decodes whole messages. The fields come from a frame's `meta` section, and the blocks of log entries from its `blocks` section.
+//! Decodes the Raft messages in a received frame. A frame has two sections: `meta` holds the fields of the messages, and `blocks` holds
+//! their log entries. A *block* is an encoded run of consecutive entries.
+//!
+//! The functions `u8`, `u32` and `u64` each take one integer from the front of a buffer.
 
 use bytes::{Buf, Bytes};
 use multiraft_engine::block::Block;
@@ -162,6 +165,7 @@ fn take_append_response(kind: u8, meta: &mut Bytes) -> Result<AppendResponse, Er
 
 fn take_join(meta: &mut Bytes) -> Result<JoinRequest, Error> {
     let incarnation = u64(meta)?;
+    // The node, its role and its address are encoded as a membership with exactly one member.
     let mut joiner = take_membership(meta)?.members.into_iter();
     match (joiner.next(), joiner.next()) {
         (Some((node, member)), None) => Ok(JoinRequest {

@@ -1,6 +1,14 @@
-//! The side of the handshake that connects. Each kind of connection has a `connect_*` function, and all of them end in `run_as_dialler`.
+//! The side of the handshake that connects (the *dialler*). The other side is the *acceptor*.
 //!
-//! A *twin* is another process that runs under the same node id.
+//! Each kind of connection has a `connect_*` function, and all of them end in `run_as_dialler`, which has these steps:
+//!
+//! 1. Both ends send a *hello*. It has the node id, the kind of connection, and the protocol version. It also has the node's
+//!    *incarnation*, the random id of its data on disk.
+//! 2. Both ends prove that they know the cluster secret, if there is one.
+//! 3. Both ends send a random process id. It reveals a *twin*: another process that runs under the same node id.
+//! 4. Both ends send the id of their *directory*, which is the cluster's registry of nodes. A node in that registry is *enrolled*.
+//!
+//! A peer with an older minor version lacks some features. Each `*_SINCE_MINOR` constant is the first minor version with one feature.
 
 use std::num::NonZeroU64;
 
@@ -63,7 +71,8 @@ pub async fn connect_for_snapshot(
     Ok(stream)
 }
 
-/// Opens a connection for an introduction. The caller must then send this node's address, and must apply a timeout.
+/// Opens a connection for an *introduction*, which asks the peer to dial this node. The caller must then send this node's address, and
+/// must apply a timeout.
 pub(crate) async fn connect_to_introduce(
     common: &Common,
     peer: NodeId,
@@ -76,7 +85,7 @@ pub(crate) async fn connect_to_introduce(
     Ok(stream)
 }
 
-/// Opens a connection for an inquiry. The caller must apply a timeout.
+/// Opens a connection for an *inquiry*: one request and its response, outside Raft. The caller must apply a timeout.
 pub(crate) async fn connect_to_inquire(
     common: &Common,
     peer: NodeId,
@@ -97,8 +106,8 @@ pub(crate) async fn connect_to_any(
     dial_address(common, None, address, INQUIRY).await
 }
 
-/// Opens a connection that the caller then offers to the peer as a [standby connection](crate::standby): an idle connection that
-/// the peer uses if it cannot dial this node. The offer is an inquiry, so the connection has that kind.
+/// Opens a [standby connection](crate::standby): an idle connection that the peer uses if it cannot dial this node. The connection
+/// starts as an inquiry, in which the caller offers it to the peer.
 ///
 /// The caller must apply a timeout.
 pub(crate) async fn connect_to_offer(
@@ -126,7 +135,7 @@ async fn dial(
     let connect = |address: PeerAddress| {
         Box::pin(async move {
             let (stream, _, peer_info) = dial_address(common, Some(peer), &address, kind).await?;
-            // The book remembers the address only if the node there has the registered incarnation.
+            // The book remembers the address only if the directory lists the node there with this incarnation.
             if common.admission.is_in_roster(peer, peer_info.incarnation) {
                 book.on_connected(peer, &address);
             }
@@ -239,7 +248,8 @@ fn check_discovered_peer(
         }
         return Err(Error::Duplicate(peer));
     }
-    // `ANY_NODE` came with the same minor version as the directory. An older acceptor refuses this node's hello.
+    // This node's hello is addressed to `ANY_NODE`, which an acceptor understands only from `DIRECTORY_SINCE_MINOR` on. An older
+    // acceptor refuses that hello.
     if theirs.minor < DIRECTORY_SINCE_MINOR {
         return Err(Error::Refused("its version knows no directory"));
     }
@@ -248,7 +258,7 @@ fn check_discovered_peer(
     Ok(())
 }
 
-/// Reads the acceptor's process id. Fails for 0, which is `REFUSED_AS_TWIN`: a twin of this node is already connected to the acceptor.
+/// Reads the acceptor's process id. The acceptor sends 0 instead if a twin of this node is already connected to it, and the call fails.
 async fn read_acceptor_process(stream: &mut Stream, common: &Common) -> Result<NonZeroU64, Error> {
     let Some(process) = NonZeroU64::new(stream.reader.read_u64_le().await?) else {
         common.admission.twin.on_twin_detected();

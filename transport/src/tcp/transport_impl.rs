@@ -1,4 +1,5 @@
-//! The implementation of the engine's [`Transport`] trait. Most methods delegate to the links or to the snapshot transfers.
+//! The implementation of the engine's [`Transport`] trait. Most methods delegate to `links`, which has the connection and the send queue
+//! of each peer, or to `snapshots`, which runs the snapshot transfers.
 //!
 //! `set_observer` registers the engine's callback for messages and connection events, and starts the background tasks.
 
@@ -28,8 +29,9 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // A node that has lost its disk is still listed as a member of its groups, at `address`. It may *displace* (replace) that member
-    // only if no other process with its node id runs there. `is_join_requested` says that an operator has told the node to join.
+    // Whether this node, after the loss of its disk, may take the place of the member that its groups still list at `address`. That is
+    // safe only if no other process with this node's id (a *twin*) runs there. `is_join_requested` says that an operator has told the
+    // node to join.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_ruled_out(
             &self.shared.common,
@@ -87,7 +89,8 @@ impl Transport for TcpTransport {
 }
 
 impl TcpTransport {
-    /// Starts the tasks that accept connections, offer standbys, send snapshots and reload certificates.
+    /// Starts the tasks that accept connections, open standby connections, send snapshots and reload certificates. A standby is an idle
+    /// connection that a peer uses if it cannot dial this node.
     fn start_tasks(&self, listeners: Vec<(Bound, Credentials)>) {
         let links = &self.shared.links;
         for (listener, credentials) in listeners {

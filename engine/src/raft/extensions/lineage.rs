@@ -6,11 +6,12 @@
 //! - The group is bootstrapped a second time, on empty disks. A bootstrap is called a **founding** here.
 //! - A majority is restored from earlier copies of its disks, and accepts new writes. Its log then *diverges* from the original.
 //!
-//! Random numbers reveal both mistakes. Each leader draws a number for its term. That number and the term's position in the log are
-//! the term's **mark**. The random number of the leader that wrote entry 1 identifies the founding.
+//! Random numbers reveal both mistakes. Each leader draws a random number. A term's **mark** consists of that number and the index of
+//! the term's first entry. The random number of the leader that wrote entry 1 identifies the founding.
 //!
 //! A replica keeps the marks of the founding and of the latest terms. This list is its **lineage**, which it sends to its peers in
-//! a [`HistorySummary`] ([`super::history`]). Two different marks for one term prove that the histories differ:
+//! a [`HistorySummary`] ([`super::history`]). Two different marks for one term prove that the histories differ. The diagram shows
+//! three histories, with the random number of each term:
 //!
 //! ```text
 //!                  term 1: a7 ── term 2: 3c ── term 4: 91      the original history
@@ -18,7 +19,7 @@
 //!                  term 1: 55                                  a second founding
 //! ```
 //!
-//! This file has the marks and the lineage.
+//! This file has the marks and the lineage. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -81,7 +82,8 @@ impl Lineage {
     /// A mark is kept in two cases:
     ///
     /// - The log has the mark's first entry.
-    /// - The term of the last committed entry has a mark, and this mark is no newer. This case covers compacted entries.
+    /// - The lineage has a mark for the term of the last committed entry, and the mark in question has that term or an earlier one. This
+    ///   case covers compacted entries.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
@@ -145,7 +147,7 @@ impl Lineage {
     }
 
     /// Returns the number of *pinned* marks, which are never dropped: 0 or 1. If the founding is unknown, the oldest mark is pinned,
-    /// because that mark then identifies the history. Without it:
+    /// because that mark then identifies the history. If it could be dropped:
     ///
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.

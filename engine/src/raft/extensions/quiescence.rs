@@ -8,13 +8,13 @@
 //! 3. A replica wakes at a request or a message, or when it loses the connection to its leader or follower. One replica wakes
 //!    another with a `WakeUp` message. Without any such event, the quiescence times out after some hours.
 //!
-//! `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. The public API says "rest" for quiescence, so the `Quiesce`
-//! that this module sends as an [`Rpc`](crate::raft::rpc::Rpc) arrives as the [`Message`](crate::raft::message::Message) variant `Rest`.
+//! The public API says "rest" for quiescence. `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. The public form of
+//! the `Quiesce` message is `Message::Rest`.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. A leader that uses read leases never quiesces, because heartbeats renew its lease.
 //!
-//! This file has the state, and the ticks that a quiesced replica skips.
+//! This file has the state, and the ticks that a quiesced replica skips. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|

@@ -1,6 +1,7 @@
 //! New entries in the log, and the truncation of conflicting ones (Raft §5.3).
 //!
-//! A leader **stages** its entries one by one, and then **seals** them into a block. A follower accepts whole blocks.
+//! The log stores entries in **blocks**, which are encoded runs of consecutive entries of one term. A leader collects (**stages**) its new
+//! entries one by one, and then encodes (**seals**) them into a block. A follower accepts whole blocks.
 
 use bytes::Bytes;
 
@@ -118,7 +119,7 @@ impl RaftLog {
         self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
     }
 
-    /// Starts a new run in `terms` if the entry at `index` begins a term, or is the only entry in the log.
+    /// Records the term of a new entry. `terms` lists the first index of each term in the log, so only a term's first entry is added.
     fn record_term(&mut self, index: Index, term: Term) {
         assert!(self.last_term() <= term, "terms in a log never fall"); // Raft §5.3
         if self.last_term() != term || self.terms.is_empty() {

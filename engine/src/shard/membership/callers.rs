@@ -1,8 +1,13 @@
 //! Proposes membership changes for callers on this node, and responds to those callers.
 //!
-//! The caller of a change waits as a `ProposedChange` until the change has a log index, and then as an `AppendedChange`.
-//! It gets a success once the change is applied and *in effect*, which means that the replica's Raft logic (its *core*) uses the new
-//! membership. [The parent module](super) lists the steps that lead there.
+//! A caller's request goes through these stages:
+//!
+//! 1. `on_change_membership` passes the change to the replica's Raft logic, its *core*. The caller waits as a `ProposedChange`.
+//! 2. The leader appends the change, and reports its log index. The caller waits as an `AppendedChange` (`record_appended_change`).
+//! 3. The entry commits, and the change *takes effect*: the core uses the new membership. [The parent module](super) does that.
+//! 4. The entry is applied, and the caller gets a success (`respond_to_changes`).
+//!
+//! The waiting callers are stored in the replica's `transitions`. `turn` is the state that the replicas of one shard (event loop) share.
 
 use crate::error::ChangeMembershipError;
 use crate::raft::conf_change::ConfChange;
@@ -96,18 +101,20 @@ impl<P, R> Replica<P, R> {
     /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
     ///
     /// Returns a change whose caller must get its response at once, if there is one:
-    /// - Normally, `appended` starts to wait at `index`. The result is any earlier change that it displaces there.
-    /// - The leader's message with the index may arrive after the entry has reached step 1 or taken effect. The result is then `appended`.
+    ///
+    /// - Normally, `appended` starts to wait at `index`. If an earlier change was waiting at the same index, that change is returned.
+    /// - If the replica has already begun to apply the entry at `index`, it is too late to wait, and `appended` itself is returned.
     pub(in crate::shard) fn record_appended_change(
         &mut self,
         index: Index,
         mut appended: AppendedChange,
     ) -> Option<AppendedChange> {
+        // `submitted_index` is the last committed entry that the core has handed over for applying.
         if index > self.submitted_index.max(self.raft.membership().index) {
             return self.transitions().appended_changes.insert(index, appended);
         }
-        // The leader's message is late. The caller gets a success only if its own entry is applied, and has produced the current
-        // membership. Otherwise the outcome is unknown.
+        // The leader's report of the index is late. The caller gets a success only if its own entry is applied, and has produced the
+        // current membership. Otherwise the outcome is unknown.
         let membership = self.raft.membership();
         let is_applied = index <= self.raft.log().applied();
         let is_same_entry =

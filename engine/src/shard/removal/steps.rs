@@ -1,9 +1,13 @@
-//! Runs the steps of a replica's deletion, which [the parent module](super) describes:
+//! Deletes a replica from its shard (the event loop that runs it). [The parent module](super) says when that happens.
+//!
+//! `start_scheduled_removals` is the entry point. A deletion has four steps:
 //!
 //! 1. `remove` drops the replica from memory, and fails its waiting requests.
 //! 2. `take_removal_writes` submits the write that removes its entries. The log keeps a *record*: its term, vote and last membership.
 //! 3. `maybe_delete_state` deletes its state and snapshots, once that write is durable.
 //! 4. `finish_removal` responds to the callers. It then starts any pending *rejoin*, in which a new, empty replica joins the group.
+//!
+//! An *orphan snapshot* is a file that arrives while its group has no replica on this node. A separate task deletes such a file.
 
 use super::PendingRemoval;
 use super::orphans::DelayedRejoin;
@@ -45,13 +49,14 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Runs step 1, and queues the write of step 2.
+    /// Runs step 1, and queues the write of step 2. `membership` is the group's last membership that the replica knows.
     fn remove(&mut self, group: GroupId, mut replica: Replica<P, R>, membership: Membership) {
         replica.release_budgets(&mut self.turn);
         // The replica's *description* is its metadata in the log, such as its membership. A queued write of the description is dropped.
         // It would follow the write of step 2 in the same batch, and record the deleted replica as a member again.
         self.turn.descriptions.remove(&group);
-        // The group no longer counts towards this node's leaderships, and no longer waits for an export.
+        // The group no longer counts towards this node's leaderships. It also leaves both lists of replicas whose data must be exported
+        // to a file. `outcasts` is the list of those that an operator has left out when recovering a group from a loss of quorum.
         self.turn.leader_balance.lock().set(group, None);
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.pending_exports.lock().remove(&group);
@@ -59,6 +64,7 @@ impl<P, R> Shard<P, R> {
         if replica.raft.rejoins_as().is_none() {
             replica.announce_leaving(&mut self.turn, &membership);
         }
+        // A quarantined replica may have lost its term and membership. The log keeps a record of it even if both are empty.
         let was_quarantined = replica.raft.is_quarantined();
         let running_tasks = replica.snapshots.running_tasks();
         let rejoin = replica.take_rejoin();
@@ -169,7 +175,8 @@ impl<P, R> Shard<P, R> {
         true
     }
 
-    /// Runs step 4, and starts a pending rejoin unless orphan snapshots are still being deleted.
+    /// Runs step 4. A pending rejoin waits while orphan snapshots are being deleted, because that task would also delete the snapshots
+    /// of the new replica.
     fn finish_removal(&mut self, group: GroupId) {
         let Some(removing) = self.removing.remove(&group) else {
             return;

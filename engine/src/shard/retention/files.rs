@@ -1,17 +1,16 @@
-//! Decides when a replica deletes its snapshot files. The shard checks that in each **sweep**, about once a second.
+//! Decides when a replica deletes its snapshot files. Its shard (event loop) checks that about once a second, in a **sweep**.
 //!
 //! A replica keeps a snapshot file for one of two reasons:
 //!
-//! - A peer needs the file. It is deleted some time after its last use.
+//! - A peer needs the file. The file is deleted when it has been unused for a **grace period**.
 //! - The file is the replica's **fallback**, from which it can rebuild its own state.
 //!
 //! A replica needs no fallback if its state survives a restart, and another voter can replace that state. Such a replica flushes its
 //! state to disk instead of writing a file (`saves_by_flush`).
 //!
-//! The disk space of a new file is a **loan** from the node's [account of free disk space](crate::space). A loan can end in two ways:
-//!
-//! - The account takes the space back when the disk runs low (`is_recalled`). The file must then be deleted.
-//! - The replica keeps the space for good (`end_loans`), which protects its fallback from such a recall.
+//! The node keeps an [account of free disk space](crate::space). The space of a new file is only a **loan** from that account: if the
+//! disk runs low, the account demands the space back (`is_recalled`), and the file must be deleted. A replica protects its fallback
+//! from that demand by turning the loan into permanently used space (`end_loans`).
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -25,8 +24,8 @@ impl<P, R> Replica<P, R> {
     pub(super) fn expire_files(&mut self, turn: &mut Turn<P, R>, sweep: Sweep) {
         let (log, file_index) = (self.raft.log(), self.retention.newest_file_index);
         // Nothing is deleted in two cases:
-        // - The file is ahead of the state, and may still be installed.
-        // - A write of the replica's metadata (its description) is pending, so the file may hold the only durable copy of the membership.
+        // - The file is ahead of the applied index, so the state may still be restored from it.
+        // - A write of the replica's membership to the log is pending, so the file may hold the only durable copy of that membership.
         if file_index > log.applied()
             || self.has_transition(|transitions| transitions.pending_description_writes > 0)
         {
@@ -46,7 +45,8 @@ impl<P, R> Replica<P, R> {
             // The replica needs no fallback, so the file serves only peers.
             is_obsolete || (is_grace_over && self.other_voter_has_state(file_index))
         } else if self.has_uninstalled_file() {
-            // A new fallback is written. Its completion deletes the uninstalled file and the old fallback, so nothing is deleted here.
+            // A file that was received but never used is not the fallback. The replica writes a new snapshot, whose completion
+            // deletes both the received file and the old fallback. Nothing is therefore deleted here.
             self.start_fallback_snapshot(turn);
             false
         } else if self.retention.may_have_loan && !is_in_use {
@@ -87,8 +87,10 @@ impl<P, R> Replica<P, R> {
         self.has_uninstalled_file() || (has_file && self.saves_by_flush(turn))
     }
 
-    /// Whether another voter is known to have the state up to `index`. A voter that is merely listed in the membership does not
-    /// count. Otherwise:
+    /// Whether another voter is known to have the state up to `index`.
+    ///
+    /// It is not enough that the membership lists another voter, because this could happen:
+    ///
     /// 1. A group that was imported from a snapshot file gets a second voter, which fails before it receives that snapshot.
     /// 2. This replica deletes the file.
     /// 3. Damage to this replica's state can no longer be repaired.

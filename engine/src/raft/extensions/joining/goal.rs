@@ -10,8 +10,7 @@
 //!    without one, because an empty log cannot reveal a candidate that lacks committed entries.
 //! 3. The replica sends `Join`, and the leader adds the node as a learner.
 //! 4. The replica installs its first snapshot.
-//! 5. The replica sends `Join` again, and the leader promotes it. The join is **pending** until the node has the requested role and
-//!    address.
+//! 5. The replica sends `Join` again, and the leader promotes it to the requested role.
 //!
 //! Two kinds of node differ from these steps:
 //!
@@ -138,11 +137,11 @@ impl Group {
         }
     }
 
-    /// Takes the next step of a join without waiting for a tick. It is called when the learner has restored its snapshot, and when
-    /// the group has recorded the learner's format.
+    /// Takes the next step of a join without waiting for a tick: announces the learner's format, or asks for promotion. It is called when
+    /// the learner has restored its snapshot, and again when the group has recorded the format.
     ///
-    /// The [format](crate::raft::extensions::formats) is the newest version of the state machine's commands that this node can
-    /// apply. A learner announces it before it asks for promotion. Otherwise:
+    /// A node's [format](crate::raft::extensions::formats) is the newest version of the state machine's commands that it can apply.
+    /// A learner announces its format before it asks for promotion. Otherwise:
     ///
     /// 1. The learner is promoted, and its node stops before the announcement.
     /// 2. The group has a voter whose format is unknown, so it refuses all commands of newer formats.
@@ -173,13 +172,19 @@ impl Group {
             && !self.group_has_other_incarnation()
     }
 
-    /// Sends a join request, and a barrier request if the replica needs a barrier. Both are normally sent at once. The exceptions are:
+    /// Sends a join request, and a barrier request if the replica still needs a barrier. The order depends on the kind of node:
     ///
-    /// - A new witness sends `Join` only when its barrier is durable. A wiped witness does not wait for its barrier, because a leader
-    ///   of an earlier release would not respond to its barrier request.
-    /// - A wiped node requests its barrier only after the group has removed its earlier incarnation. A wiped witness does not wait for
-    ///   that removal, because it is a voter as soon as it is added again.
-    /// - A leader sends nothing. It asks only to change its own address, and handles that request itself.
+    /// | Node | Order of the requests |
+    /// |---|---|
+    /// | New, with data | Both at once. |
+    /// | New witness | The barrier request first. `Join` follows when the barrier is durable. |
+    /// | Wiped, with data | `Join` first. The barrier request follows when the group has removed the earlier incarnation. |
+    /// | Wiped witness | Both at once. |
+    ///
+    /// A wiped witness cannot delay either request. It needs its barrier early, because it is a voter as soon as it is added again. Its
+    /// `Join` cannot wait for the barrier, because a leader of an earlier release would not respond to its barrier request.
+    ///
+    /// A leader sends nothing. It asks only to change its own address, and handles that request itself.
     fn send_join_request(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,

@@ -9,8 +9,9 @@
 //! Node 3 therefore sends [`Rpc::CommitNotice`] with its refusal. The notice has the index and term of its last committed
 //! entry. A voter whose log has that entry commits it too (Raft §5.3), and applies the change.
 //!
-//! The only replica that knows the commit index may also be a voter that cannot win, because it has a shorter log or is a witness (a
-//! voter without data). A voter without a leader therefore responds to a member's `MembershipRequest` with a `CommitNotice`.
+//! A similar deadlock arises if only one voter knows the commit index, and that voter cannot win an election. It may have a shorter log,
+//! or be a witness (a voter without data). Members without a leader ask their peers whether they were removed (`MembershipRequest`).
+//! A voter that has no leader either (`is_leaderless_voter`) responds to them with a `CommitNotice`.
 
 use crate::raft::extensions::lineage::HistorySummary;
 use crate::raft::rpc::Rpc;

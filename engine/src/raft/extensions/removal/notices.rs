@@ -1,9 +1,16 @@
 //! The rules by which a replica accepts a **removal notice**: a peer's report of a membership that lacks the replica.
 //!
+//! `on_membership_report` checks each report, and records the accepted ones. The replica is deleted when a quorum has sent notices.
+//!
 //! A notice may be outdated. For example, the replica is removed at index 10 and added again at index 20, but the sender has applied
 //! only index 15. The replica therefore ignores a sender that has not applied the last configuration change in the replica's own log.
-//! That check suffices, because a replica must have the change that added it before it acknowledges any later entry. After a restart,
-//! the replica must first **scan** its unapplied entries to find that change.
+//! That check suffices, because a replica must have the change that added it before it acknowledges any later entry.
+//!
+//! Three kinds of replica have special rules:
+//!
+//! - A **joining** replica is new to the group, and has no log yet.
+//! - A **wiped** replica has lost its disk. The group still lists its node, but with another **incarnation** (id of the data directory).
+//! - A **quarantined** replica may have lost votes or entries, and has asked for its own removal.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +23,8 @@ use crate::types::{Index, NodeId, Term};
 impl Group {
     /// Handles a peer's report of its membership and its `applied` index. The report counts as a removal notice if it is current
     /// and its membership lacks this replica.
+    ///
+    /// `peer_log` says whether the peer has all entries that this replica knows to be committed. It is only stored with the notice.
     pub(in crate::raft) fn on_membership_report(
         &mut self,
         from: NodeId,
@@ -25,29 +34,30 @@ impl Group {
         peer_log: PeerLog,
     ) {
         let is_known_sender = self.leader == Some(from) || self.known_peers().contains(&from);
-        // A *founder* is an initial member of the group. After a wipe, it knows only the other founders, which may all have left. It
+        // A *founder* is an initial member of the group. A wiped founder knows only the other founders, which may all have left. It
         // therefore also trusts an unknown sender whose membership has the same founders as its own.
         if !is_known_sender && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
-        // A report from before a quorum recovery is ignored. A wiped replica accepts it, however: that replica has no data to lose,
-        // and its own term may come from a recovery that has failed.
+        // In a *quorum recovery*, an operator forces a minority to continue alone. `recovery_count` derives from a term how many recoveries
+        // have happened. A report from before the latest recovery is ignored. A wiped replica accepts it, however: that replica has no
+        // data to lose, and its own term may come from a recovery that has failed.
         let is_wiped = self.log.last() == Index::ZERO
             && membership.has_other_incarnation(self.node, self.incarnation);
         if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
-            // Before a new witness joins, it must ask the leader for a *barrier*: a commit index that a quorum has confirmed. Any of the
-            // reported members may be that leader.
+            // This replica wants to join as a witness (a voter without data), and must first get a confirmed commit index (a *barrier*)
+            // from the leader. Any of the reported members may be that leader, so the replica remembers them all.
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
         if !self.shows_own_removal(membership, applied) {
             return;
         }
-        // The sender must have applied the last configuration change in this log. After a restart, that change is unknown until the
-        // log has been scanned. The scan is possible only if all unapplied entries are readable.
+        // The sender must have applied the last configuration change in this log. After a restart, the replica must first scan its
+        // unapplied entries to find that change. The scan is possible only if all those entries are readable.
         let last_unreadable = self.log.unreadable(); // zero for none
         let can_scan = last_unreadable <= self.log.applied();
         let needs_log_scan = can_scan && self.log.has_unscanned_entries();
@@ -68,8 +78,8 @@ impl Group {
 
     /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
     fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
-        // A regular member is listed in its own membership, so only a strictly newer one can show its removal. For any other replica,
-        // a membership with the same index can show it too.
+        // A regular member is listed in its own membership, so only a strictly newer one can show its removal. The other replicas are
+        // joining, wiped, quarantined, or missing from their own membership. For them, a membership with the same index can show it too.
         let is_regular_member = !self.is_non_member() && !self.group_has_other_incarnation();
         let is_outdated = if is_regular_member {
             membership.index <= self.membership.index
@@ -84,8 +94,8 @@ impl Group {
         // A membership that lists this node with another incarnation means another replica, and so lacks this one too.
         let lacks_this_replica =
             is_valid && (reports_other_incarnation || !configuration.contains(self.node));
-        // A joining replica on a wiped disk may learn from this report that the group still lists its earlier incarnation. That
-        // news overrides the next two reasons to ignore a report.
+        // A joining replica has two further reasons to ignore a report. Neither applies if the report is its first evidence that it is
+        // wiped, that is, that the group still lists its node with an earlier incarnation.
         let reveals_old_incarnation =
             reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
         // Reason 1: A replica that waits to be added expects to be missing from the membership.
