@@ -58,7 +58,8 @@ impl LogDb {
         Ok(Arc::new(log))
     }
 
-    /// Starts the writer thread and the background thread. A third thread verifies the segments that recovery has skipped, if any.
+    /// Starts the writer thread and the background thread. If recovery has left log files (segments) unread, a third
+    /// thread verifies their checksums.
     fn start_threads(&mut self, writer: Writer) -> Result<(), Error> {
         let shared = Arc::clone(&self.shared);
         let writer = Arc::new(Mutex::new(writer));

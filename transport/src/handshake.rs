@@ -5,6 +5,8 @@
 //! so that both ends can log the reason. Another major version is refused. Within a major version the hello keeps its length, and a
 //! newer minor version must understand the older ones.
 //!
+//! The kinds of connection are:
+//!
 //! | Kind | Dialled by | Carries |
 //! |---|---|---|
 //! | Messages | The lower node id of each pair | Raft messages in both directions |
@@ -20,9 +22,11 @@
 //!
 //! 1. The hellos.
 //! 2. The proofs of the cluster secret, if there is one.
-//! 3. Each end's process id and directory id, each a u64. The dialler sends first. The next section explains both ids.
+//! 3. Each end's process id and directory id, each a u64. The dialler sends first. "Who may connect" below explains both ids.
 //! 4. The dialler's own address, if the kind is Messages or Introduction.
 //! 5. The address at which each end serves clients, if the kind is Messages.
+//!
+//! The submodules are:
 //!
 //! | Part | Content |
 //! |---|---|
@@ -55,7 +59,7 @@
 //! 4. An idle group may pause its heartbeats (`codec`).
 //! 5. A group's preferred leader requests a leadership transfer (`codec`).
 //! 6. Inquiries, and process ids.
-//! 7. A directory id after each process id. The hello of an inquiry may also have 0 in `to`, which matches any node.
+//! 7. A directory id after each process id. The hello of an inquiry may also name node 0 as its receiver, which matches any node.
 //! 8. Each end of a connection for messages sends a frame at least every 200 ms.
 #![cfg_attr(
     not(test),
@@ -84,7 +88,7 @@ pub(crate) use peer_data::to_dialable;
 
 const MAJOR: u16 = 2;
 const MINOR: u16 = 8;
-/// The value of `to` in the hello of an inquiry that any node may answer.
+/// The receiver's id (`to`) in the hello of an inquiry that any node may answer.
 const ANY_NODE: u32 = 0;
 /// The acceptor sends this value instead of its process id to refuse a dialler whose twin is already connected.
 const REFUSED_AS_TWIN: u64 = 0;

@@ -6,7 +6,7 @@
 //! [`Group`] is one replica of a Raft group. It holds a [`Leader`] while it leads. "Raft §" cites the Raft paper, and "thesis §"
 //! cites Ongaro's dissertation. An **append** is an `AppendEntries` message.
 //!
-//! This file has the state, and the start of a term.
+//! This file has the state, and the start of a term. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -14,9 +14,6 @@
 //! | `leader/heartbeats.rs` | Heartbeats and their responses |
 //! | `leader/reservations.rs` | The limit on the bytes of unapplied proposals |
 //! | `leader/scan.rs` | The search for configuration changes in the log after a restart |
-//!
-//! A configuration change takes effect when it is applied. From its append until then, it is **pending**.
-//! `pending_configuration` returns the index of that change, and the configuration that will result (`next`).
 //!
 //! These extensions of Raft appear in this file:
 //!
@@ -74,8 +71,8 @@ pub struct Leader {
     pub(super) survivors: Option<BTreeSet<NodeId>>,
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// The same node as `transferee` if that node has requested the transfer itself, in order to spread the leaders. Only the preferred
-    /// leader and the node in `offered_to` may make that request.
+    /// A copy of `transferee` if that node has requested the transfer itself, in order to spread the leaders. Only the preferred leader
+    /// and the node in `offered_to` may make that request.
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
@@ -161,7 +158,7 @@ impl Group {
         peers.remove(&self.node);
         let mut progress = LiteMap::with_capacity(peers.len());
         for id in peers {
-            // The index of the change that added the peer is unknown. The index of the latest change serves as an upper bound.
+            // The index of the configuration change that added the peer is unknown. That of the latest change is an upper bound.
             progress.insert(id, Progress::new(last).with_added_by(self.membership.index));
         }
         let mut leader = Leader {
@@ -204,6 +201,7 @@ impl Group {
     }
 
     /// Sets `is_leaving` if the pending configuration change removes this leader's vote, and the settings make it step down then.
+    /// A change is *pending* from its append until it is applied, which is when it takes effect.
     fn update_is_leaving(&mut self) {
         let pending = self.pending_configuration();
         let loses_vote = pending.is_some_and(|(_, next)| !next.votes(self.node));

@@ -2,6 +2,8 @@
 //!
 //! A leader appends a proposal, and a follower forwards it to the leader (thesis §6.2). The proposer learns the entry's index and
 //! term at once. The proposal has succeeded only when an entry of that term is applied at that index.
+//!
+//! Each proposal has a *request number* (`request`), which its proposer chooses, and which the outcome repeats.
 
 use bytes::Bytes;
 
@@ -154,7 +156,8 @@ impl Group {
     ///
     /// A peer that requests its own removal may have lost its log ([`super::extensions::quarantine`]). It does not know the index of
     /// the last change then, and sends a recent commit index as `expected`. The request must pass if no change has followed that commit
-    /// index, so a higher `expected` is lowered to `membership.index`. For example, 90 passes if the last change is at 70, but not at 95.
+    /// index, so a higher `expected` is lowered to `membership.index`. For example, `expected` 90 passes if the last change is at index
+    /// 70. It fails if the last change is at index 95.
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,

@@ -155,6 +155,7 @@ impl Group {
             && let Some(peer) = leader.peers.get_mut(&node)
         {
             peer.on_unreachable();
+            // Appends to witnesses (voters without data) wait for the reachable voters, so they may have been waiting for this peer.
             leader.schedule_entries(&self.configuration.witnesses);
         }
     }

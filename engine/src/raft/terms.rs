@@ -6,7 +6,7 @@
 //! A message passes through four steps:
 //!
 //! 1. `on_message` decodes it, and checks that the sender's log has not diverged from this replica's. This is the *history check*.
-//! 2. `on_history_checked_message` checks the sender's membership.
+//! 2. `on_history_checked_message` checks whether the sender is a member.
 //! 3. `check_term` applies the rules of terms. A message whose `Scope` is `AnyTerm` skips this step.
 //! 4. `dispatch` calls the message's handler.
 //!
@@ -114,6 +114,7 @@ impl Group {
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
+        // The candidate of a quorum recovery is refused if it may lack a committed entry of this replica.
         if self.is_doubtful_recovery(sender, &rpc) {
             return self.refuse_recovery(sender, &rpc);
         }
@@ -338,9 +339,10 @@ impl Group {
             Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
             Rpc::Join { request, .. } if request.node != from => {} // dropped: only a member may forward a request
             Rpc::JoinRefused(_) if !may_be_new_member => {} // dropped: the sender cannot be the leader
-            // Dropped: the sender is a former member that a quorum recovery has excluded. If a response told it the current term:
-            // 1. Other excluded members elect it in a higher term.
-            // 2. A survivor restarts and follows it, which mixes two diverged logs.
+            // Dropped: the sender is a former member that a quorum recovery has excluded. A response would tell it the current term,
+            // which would allow this:
+            // 1. Other excluded members elect the sender in a higher term.
+            // 2. A survivor restarts and follows the sender, which mixes two diverged logs.
             _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
             // A remaining message passes if its sender may be a new member, or if it is valid in any term. A message of an older term
             // passes too: it changes nothing, and its sender learns the current term.

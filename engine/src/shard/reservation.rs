@@ -130,7 +130,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the transfer is still stalled. The count of sweeps is not reset when a transfer resumes, so the count alone does not tell.
+    /// Whether the transfer has stalled, and has not resumed since. A resumed transfer keeps its count of sweeps.
     pub(super) fn has_stalled_transfer(&self) -> bool {
         self.reservation.has_reached_stall_limit() && !self.is_transfer_running()
     }

@@ -1,8 +1,12 @@
 //! The last step of recovery, which prepares a scanned directory for writes.
 //!
-//! Writes continue in the *active* segment, the newest one in use. The earlier segments are *sealed*, and each should have an *index
-//! file*, which summarizes its batches. All unused files go to the [`Reserve`]: the *prepared* next segment, and the *spares* for
-//! later segments.
+//! The log is a series of files, its *segments*. Each write adds a *batch*, which holds blocks of entries, to the newest segment in use,
+//! the *active* one. A crash can leave a partly written batch there, a *torn tail*.
+//!
+//! The earlier segments are *sealed*. Each should have an *index file*, which summarizes its batches. Recovery reads that file instead
+//! of the segment, so the checksums of the segment's blocks stay *unverified*.
+//!
+//! All unused files go to a pool, the [`Reserve`]: the *prepared* next segment, and the *spares* for later segments.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,13 +27,15 @@ pub(crate) struct Recovered {
     pub(crate) state: State,
     /// The pool of files for future segments.
     pub(crate) reserve: Reserve,
-    /// The index file of the active segment, so far only in memory. It may be `None` in a repaired log, whose scan builds none.
+    /// The index file of the active segment, so far only in memory. It may be `None` if an operator has repaired the log,
+    /// because the scan then builds no index files.
     pub(crate) index_file: Option<IndexFile>,
     /// The segments whose blocks have not been verified since the crash.
     pub(crate) unverified: Vec<SegmentId>,
 }
 
 /// Prepares a scanned directory for writes. `scan.table` lists the segments that the log needs, and the last one is the active one.
+/// `scan.dead` lists the obsolete segments before them, and `scan.empty` the unused ones after them. `incarnation` is the directory's id.
 ///
 /// 1. Deletes leftover files, and finds the spares.
 /// 2. Zeroes the torn tail of the active segment, and reopens that segment for writes. A new log gets its first segment instead.
@@ -72,7 +78,7 @@ pub(crate) fn make_writable(
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
     // `indexed_segments` has an element for each segment, and the active one comes last. `is_on_disk` is true if recovery has read the
-    // segment's index file instead of the segment, whose blocks are therefore unverified.
+    // segment's index file instead of the segment.
     //
     // After a crash, the active segment has an index file only in this case:
     // 1. The segment became full, and its index file was written.
@@ -149,7 +155,7 @@ fn prune_index_files(
     Ok(kept)
 }
 
-/// Deletes partly created files, and returns the names of the usable spares, which are preallocated files for future segments.
+/// Deletes partly created files, and returns the names of the usable spares.
 fn clean_up_and_find_spares(disk: &Arc<dyn Disk>, options: &Options) -> Result<Vec<String>, Error> {
     let names = disk.list().map_err(Error::io("listing segments"))?;
     for name in names.iter().filter(|name| reserve::is_half_made(name)) {

@@ -1,7 +1,7 @@
-//! The decision which groups the corruption of a log *affects*, which means that they may have lost data.
+//! Decides which Raft groups may have lost data in a corrupt log. These groups are *affected*, and all others are *intact*.
 //!
-//! A segment consists of *batches*, one for each write, with rising sequence numbers. A batch has a header, blocks of entries, and a list
-//! of *items* that describe each group's changes. A batch is *lost* if its header or its item list is corrupt.
+//! All groups share the log. It consists of *batches*, one for each write, with rising sequence numbers. A batch has a header, blocks
+//! of entries, and a list of each group's changes. A batch is *lost* if its header or that list is corrupt.
 //!
 //! A group is affected in each of these cases:
 //!
@@ -21,7 +21,8 @@ use crate::index::Span;
 use crate::repair_file::Loss;
 
 impl Survey<'_> {
-    /// Classifies each group as intact or affected.
+    /// Adds each group to `self.intact` or `self.affected`. `self.index` has the readable data of each group, and `self.regions` has the
+    /// corrupt parts of the log.
     ///
     /// `evidence` has, for each group, the last readable batches that appended to it and that removed it.
     pub(super) fn classify_groups(
@@ -55,7 +56,9 @@ impl Survey<'_> {
             set.insert(id);
         }
         // The remains of a lost batch may name groups that are not in the index. Such a group is affected too, unless it was removed
-        // after the last lost batch. A region that lists no corrupt blocks consists of lost batches.
+        // after the last lost batch.
+        //
+        // A region is either a valid batch with some corrupt blocks, which `damage.blocks` lists, or a run of lost batches.
         let lost_regions = self
             .regions
             .iter()
@@ -73,6 +76,7 @@ impl Survey<'_> {
     fn last_lost_batch(&self) -> Option<u64> {
         let regions = self.regions.iter();
         let last_batches = regions.filter_map(|region| match region.hole.loss {
+            // `next_sequence` is the first batch after the region.
             Loss::Bytes { next_sequence, .. } => Some(next_sequence - 1),
             Loss::Blocks { .. } => None,
         });

@@ -20,8 +20,8 @@
 //! | `Postponed` | The receiver was still busy at the stall timeout. |
 //! | `Suspect` | The sender's file may be corrupt: it cannot be read, or it arrived damaged. |
 //!
-//! This file has the transfer's state, deadline and events. `chunks` selects and reads the chunks, and `replies` handles the
-//! receiver's frames.
+//! This file has the transfer's state, deadline and events. The submodule `chunks` selects and reads the chunks, and `replies`
+//! handles the receiver's frames.
 //!
 //! [`SendingSnapshot`] performs no I/O except reading the file. The caller owns the sockets, threads and timers, and passes the
 //! time as `now`, measured from any fixed origin.

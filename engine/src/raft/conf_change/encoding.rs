@@ -1,4 +1,13 @@
 //! The encoding of a configuration change as the payload of a log entry.
+//!
+//! ```text
+//! u8 version | u8 transition | u64 expected index
+//! changes:       u16 count × {u8 kind, u32 node}
+//! addresses:     u16 count × {u32 node, u16 port, u16 length, host name}
+//! incarnations:  u16 count × {u32 node, u64 random id of the node's data directory}
+//! formats:       u16 count × {u32 node, u32 newest version of commands that the node supports}     only in version 3
+//! ```
+//! All integers are little endian.
 
 use std::collections::BTreeMap;
 

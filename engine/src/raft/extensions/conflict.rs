@@ -16,10 +16,7 @@
 //!
 //! A conflict begins in `Group::on_rival`, and ends when its last rival is removed (`remove_rival`) or falls silent (`tick_conflict`).
 //!
-//! A node's **incarnation** is the random id of its data directory, which changes when the disk is wiped. A membership records the
-//! incarnation of each member. It also remembers the group's initial members, its **founders**.
-//!
-//! This file keeps the list of rivals.
+//! This file keeps the list of rivals. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -55,7 +52,7 @@ pub(in crate::raft) struct Conflict {
 /// A peer with another history.
 #[derive(Debug)]
 struct Rival {
-    /// The incarnation from which the rival has sent its messages.
+    /// The rival's *incarnation*: the random id of its node's data directory, which changes when the disk is wiped.
     incarnation: u64,
     /// The membership that the rival has reported, or an empty one if it has reported none.
     membership: Membership,
@@ -91,7 +88,7 @@ impl Group {
         rival.filter(|rival| rival.incarnation == sender.incarnation)
     }
 
-    /// Whether the sender is a rival that does not lead, and this replica has no leader either.
+    /// Whether the sender is a rival that does not lead, and this replica has no leader. `theirs` is the sender's summary.
     ///
     /// `Group::on_history_summary` normally compares uncommitted entries only if they are a leader's, because all others may still be
     /// replaced. In a leaderless conflict, it treats the log with the later last term like a leader's, because that log could win an
@@ -128,14 +125,14 @@ impl Group {
         };
         let (their_commit_index, _) = theirs.commit;
         let has_committed_less = their_commit_index < self.log.commit();
-        // A log that ends in a later term can still have the contradicting entry, followed by newer ones. A later last term alone must
-        // therefore not end the conflict. Otherwise two rivals B and C with that entry could lead in turn for ever:
+        // A log that ends in `append_term` may have the contradicting entry. So may a log that ends in a later term, with newer entries
+        // after it. If a later last term ended the conflict, two rivals B and C with that entry could lead in turn for ever:
         // 1. B leads, and appends an entry of its new term to C's log.
         // 2. C's log ends in a later term, so this replica drops C as a rival, and votes for it.
         // 3. C leads, and does the same for B.
         //
-        // The summaries are trusted again once the rival has committed as much as this replica. The index of the contradicting entry
-        // is then committed in both logs.
+        // This doubt ends once the rival has committed as much as this replica. The index of the contradicting entry is then committed
+        // in both logs, so the comparison of the summaries covers it.
         let may_still_have_entry = theirs.last_term() == append_term
             || (theirs.last_term() > append_term && has_committed_less);
         let would_win_vote = self.log.last_term() < append_term;
@@ -146,7 +143,8 @@ impl Group {
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
         // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum. Members and the leader
-        // are related. If the group lets any node join (`Joins::Open`), a node that reports the same founders is related too.
+        // are related. If the group lets any node join (`Joins::Open`), a node is related too if it reports the same initial
+        // members (*founders*).
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == Joins::Open

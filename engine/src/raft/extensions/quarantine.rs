@@ -12,14 +12,14 @@
 //!
 //! The replica therefore leaves the group, and joins again, in four steps:
 //!
-//! 1. It asks the leader for the current commit index, which a quorum confirms. This index is its [barrier](super::barrier).
+//! 1. It asks the leader for the current commit index, which a quorum confirms. This index is its [barrier](super::barrier). The
+//!    replica trusts only members that have applied the log up to the barrier.
 //! 2. It proposes its own removal.
 //! 3. It asks each member for the membership that it has applied. A member that has applied the removal responds with a
 //!    `RemovalNotice`.
 //! 4. When a quorum has sent that notice, the node deletes the replica, and joins with a new one ([`super::joining`]).
 //!
-//! Messages can be lost, so the replica repeats steps 2 and 3 in periodic *rounds* (`request_own_removal`). Once the first notice has
-//! arrived, most rounds skip step 2 (`ROUNDS_PER_PROPOSAL`). The round before each periodic proposal also repeats step 1.
+//! Messages can be lost, so the replica repeats its requests in periodic *rounds* (`request_own_removal`).
 //!
 //! The procedure is safe because the other members commit the removal without this replica. Every later election thus needs the vote
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
@@ -132,8 +132,11 @@ impl Group {
         }
     }
 
-    /// Requests the barrier while the replica lacks it. After that, each call is one round: it proposes this replica's removal if that
-    /// is due, and asks the peers for their membership.
+    /// Requests the barrier while the replica lacks it. After that, each call is one round, with these requests:
+    ///
+    /// - The proposal of the removal: in every round until the first notice arrives, and then only in rounds 0, 4, 8 and so on.
+    /// - Another request for the barrier: in rounds 3, 7, 11 and so on.
+    /// - A request for each peer's membership: in every round.
     pub(in crate::raft) fn request_own_removal(&mut self) {
         let Some(quarantine) = self.lifecycle.quarantine() else {
             return;
@@ -159,7 +162,6 @@ impl Group {
         let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
         let round = quarantine.rounds;
         quarantine.rounds += 1;
-        // Each round has a proposal until the first notice arrives. Only the periodic proposals remain after that.
         let is_periodic_proposal_due = round.is_multiple_of(ROUNDS_PER_PROPOSAL);
         let is_periodic_proposal_next = (round + 1).is_multiple_of(ROUNDS_PER_PROPOSAL);
         let notices = self.lifecycle.removal_notices();

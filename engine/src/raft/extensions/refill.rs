@@ -1,7 +1,9 @@
 //! How a replica behaves while it cannot apply committed entries, and how its state machine gets usable data again (is *refilled*).
 //!
 //! In this file, the *state* is the state machine's data, and not the term, the vote or the log. A *witness* is a member that votes
-//! but stores no data, so it has no state either.
+//! but stores no state. All other voters are voters *with data*.
+//!
+//! A replica can be unable to apply entries for four reasons:
 //!
 //! | Cause | Remedy |
 //! |---|---|
@@ -24,9 +26,6 @@
 //!
 //! The code uses two indexes of the log. `applying()` is the last entry that was read and *queued* for the state machine.
 //! `unreadable()` is the last entry that is known to be unreadable, or zero for none.
-//!
-//! After a restart, the replica does not know which of its unapplied entries are configuration changes. These entries are *unscanned*
-//! until it has read them (the *scan*).
 
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
@@ -60,8 +59,8 @@ impl Group {
         self.transfer_if_unable_to_apply();
     }
 
-    /// Compacts the log of a former witness up to `added_at`. That is the index of the configuration change that has added this node
-    /// again, as a member with data.
+    /// Discards the entries that this node has received as a witness, after the group has removed it and added it again with data.
+    /// The log is compacted up to `added_at`, the index of the configuration change that has added the node again.
     ///
     /// A witness receives entries without payloads, so no state can be built from them. The compaction also makes the missing state
     /// detectable after a restart, because the log then starts beyond the state machine's applied index.
@@ -124,7 +123,8 @@ impl Group {
     /// - This replica lacks the state, or an unapplied configuration change makes it a witness.
     /// - An uncommitted change up to `last` leaves no other voter with data.
     ///
-    /// Unscanned entries may hide such a change, so the result can also be true as a precaution.
+    /// After a restart, the replica does not know which of its unapplied entries are configuration changes. These entries are *unscanned*
+    /// until it has read them (the *scan*). They may hide such a change, so the result can also be true as a precaution.
     pub(in crate::raft) fn would_remove_last_voter_with_state(
         &self,
         last: Index,
@@ -145,9 +145,9 @@ impl Group {
         }
         let lacks_state = self.is_witness || self.log.needs_snapshot();
         if lacks_state && self.log.has_unscanned_entries() {
-            // The scan cannot pass an unreadable entry until the leader's snapshot has replaced that entry. A snapshot covers only
-            // committed entries, so the replica waits for one only if the leader has committed the entry. Waiting any earlier could
-            // deadlock, because the commit may need this acknowledgement.
+            // An unreadable entry blocks the scan until a snapshot from the leader replaces that entry. The acknowledgement waits for
+            // that snapshot only if the leader has committed the entry, because a snapshot covers only committed entries. Waiting for
+            // an uncommitted entry could deadlock: its commit may need this acknowledgement.
             let is_snapshot_possible = self.log.unreadable() <= leader_commit;
             let may_hold_unknown_change = self.log.has_unscanned_uncommitted();
             // The result of a known change depends on the unscanned entries before it, so each uncommitted change counts as unsafe.
@@ -217,8 +217,8 @@ impl Group {
             }
             return;
         }
-        // A halted follower ignores a transfer, and the leader does not know which followers have halted. `rotation` grows with time,
-        // so that followers with equal logs are tried in turn.
+        // A halted follower ignores a transfer, and the leader does not know which followers have halted. Followers with equal logs are
+        // therefore tried in turn. `rotation` is the number of the current turn.
         let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let election_ticks = u64::from(self.limits.election_ticks);
         let one_timeout_ago = leader.ticks.saturating_sub(election_ticks);

@@ -3,7 +3,11 @@
 //! A member asks its leader to remove it. A **joining** replica, which has not received the group's state yet, may be deleted without
 //! asking. In both cases, the caller gets its response when the replica has been deleted.
 //!
-//! A **rejoin** replaces a replica that its group cannot trust with a new one. [`super::pending_rejoin`] describes the two kinds.
+//! A request may arrive during a **rejoin**, in which the node deletes a replica that the group cannot trust, and joins with a new one.
+//! There are two kinds ([`super::pending_rejoin`]):
+//!
+//! - An **automatic rejoin** usually follows a wiped or rolled-back disk. `raft.rejoins_as()` is `Some` while it lasts.
+//! - A **rejoin after quarantine** follows damage to the log.
 
 use crate::error::LeaveError;
 use crate::raft::extensions::joining::DesiredMembership;
@@ -15,7 +19,7 @@ use crate::shard::{AdminResponse, LeaveReply, Shard};
 use crate::types::GroupId;
 
 impl<P, R> Shard<P, R> {
-    /// Handles a request to leave a group.
+    /// Handles a request to leave a group. `self.turn` is the state that all replicas of this shard (event loop) share.
     pub(in crate::shard) fn on_leave(&mut self, group: GroupId, reply: LeaveReply) {
         if let Some(rejoin) = self.pending_rejoin(group)
             && rejoin.is_automatic
@@ -26,7 +30,7 @@ impl<P, R> Shard<P, R> {
         }
         let turn = &mut self.turn;
         let result = if let Some(error) = &turn.fatal_error {
-            Err(LeaveError::Fenced(error.clone()))
+            Err(LeaveError::Fenced(error.clone())) // the node has stopped serving
         } else if let Some(removing) = self.removing.get_mut(&group) {
             if !removing.has_deletion_failed {
                 removing.leave_callers.push(reply); // the caller waits for the deletion that is already running
@@ -45,7 +49,7 @@ impl<P, R> Shard<P, R> {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Starts to leave the group. The caller gets its response when the replica has been deleted.
+    /// Starts to leave the group. The caller waits in `transitions().leave_callers` until the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
         // An *export* saves a replica's data to a file, and then deletes the replica. A replica whose log conflicts with the group's
         // cannot ask for its removal, so it leaves by an export. The same holds for a replica that already awaits an export.
@@ -61,7 +65,7 @@ impl<P, R> Replica<P, R> {
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
         } else if self.raft.rejoins_as().is_none() {
-            // The node asks to leave at once. During an automatic rejoin, the request would instead wait until that rejoin has ended.
+            // No automatic rejoin is running, so the node asks to leave at once. Otherwise `end_rejoin` asks later.
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
     }
@@ -92,7 +96,7 @@ impl<P, R> Replica<P, R> {
         self.transitions().join_callers.clear();
         self.transitions().leave_callers.clear();
         let should_delete = self.may_leave_unilaterally();
-        // A rejoin of either kind continues, because no caller has requested it.
+        // A rejoin of either kind is not cancelled, because the node has started it by itself.
         let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
         self.set_desired_membership(
             turn,

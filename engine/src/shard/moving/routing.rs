@@ -1,7 +1,11 @@
 //! Queues the inputs of a group that is moving to another shard (event loop), and forwards those of a group that has moved.
 //!
-//! A move has [three steps](super). Steps 1 and 2 take the group's **apply state**, its last applied entry and its waiting proposals,
-//! from the worker that applies entries (the **apply stage**). Step 3 sends the group to its destination.
+//! A shard's **apply stage** is the worker that applies committed entries. It holds each group's **apply state**: the last applied entry
+//! and the waiting proposals. That state moves with the group, in [three steps](super):
+//!
+//! 1. The shard asks the apply stage for the apply state. From then on, it queues the inputs that may need that state.
+//! 2. The apply stage returns the apply state (`PendingMove::detached`). From then on, the shard queues all inputs of the group.
+//! 3. The shard sends the group and the queued inputs to the destination shard. It forwards all later inputs.
 
 use super::PendingMove;
 use crate::raft::message::{Envelope, Message};
@@ -49,7 +53,8 @@ impl<P, R> Shard<P, R> {
         for envelope in diverted.collect::<Vec<_>>() {
             let group = envelope.group;
             if matches!(envelope.message, Message::Rest { .. }) {
-                // `Rest` asks a follower to quiesce. The shard declines it with `WakeUp`. Passing it on would allow this:
+                // `Rest` asks the follower of an idle group to suspend its election timer. The shard declines it with `WakeUp`,
+                // because passing it on would allow this:
                 // 1. The leader dies after it has sent `Rest`.
                 // 2. The notification that the leader is down reaches the destination before the forwarded `Rest`.
                 // 3. The follower suspends its timer, and never notices that its leader is dead.

@@ -27,7 +27,8 @@ pub(in crate::shard) struct OrphanSnapshots {
 impl<P, R> Shard<P, R> {
     /// Deletes an orphan snapshot, by deleting all snapshots of its group.
     pub(in crate::shard) fn delete_orphan_snapshot(&mut self, group: GroupId) {
-        // Until the removal is durable, a crash would bring back the replica, which needs its files. Step 3 deletes them later.
+        // The group's replica may have been deleted just before. Until that removal is durable in the log, a crash would bring back the
+        // replica, which needs its snapshots. The removal deletes all snapshots itself once it is durable.
         let removal = self.removing.get(&group);
         if removal.is_some_and(|removal| !removal.is_durable) {
             return;

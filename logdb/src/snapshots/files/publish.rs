@@ -78,7 +78,7 @@ impl Files {
         }
         let from = temporary.name.as_deref().expect("published once");
         let name = Name::Complete(group, index).file_name();
-        // The group is recorded first, because the final name may reach the disk even if one of the next steps fails.
+        // The group is marked as having files before the rename, because the final name may reach the disk even if a later step fails.
         self.table.lock().groups_with_files.insert(group);
         self.disk.rename(from, &name)?;
         // The temporary name is gone, so dropping `temporary` must delete nothing.

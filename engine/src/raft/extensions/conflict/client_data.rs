@@ -1,6 +1,8 @@
-//! The search for client commands in the log of a replica with **rivals**, which are peers with another history of the group.
+//! Searches a replica's log for client commands, to decide whether the replica can be deleted without a loss of data.
 //!
-//! A replica without such commands loses nothing when it is deleted, so it may join the other history.
+//! A group that is bootstrapped twice, or restored from old disks, can have two logs that contradict each other: two **histories**. A
+//! peer with the other history is a **rival**, and a replica has a **conflict** while it has rivals. If such a replica has no client
+//! commands, it may be deleted and join the other history (`rival_membership_to_join`).
 
 use bytes::Bytes;
 
@@ -22,8 +24,8 @@ impl Group {
         !conflict.may_have_client_data && conflict.searched_up_to == end && !self.is_quarantined()
     }
 
-    /// Whether the replica has no client data, and a rival has recorded another incarnation of this node. The node can then report
-    /// its wiped disk as the cause of the conflict.
+    /// Whether the replica has no client data, and a rival has recorded another *incarnation* (id of the data directory) for this node.
+    /// The node can then report its wiped disk as the cause of the conflict.
     pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
         let has_other_incarnation = |rival: &Rival| {
             rival
@@ -46,8 +48,7 @@ impl Group {
         })
     }
 
-    /// Continues the search for a client command in the log of a replica with rivals. The replica may be deleted only if its log has
-    /// no such command. A compacted or unreadable entry is assumed to be a client command.
+    /// Runs one step of the search, if the replica has rivals. A compacted or unreadable entry is assumed to be a client command.
     ///
     /// `source` reads the entries that are not in memory. `is_maintenance` returns true for a command that holds no client data.
     pub(crate) fn search_for_client_data(
@@ -86,8 +87,8 @@ impl Group {
 
 /// Whether the block (a run of log entries) has a client command: a normal entry that is neither empty nor a maintenance command.
 ///
-/// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. That keeps it
-/// from being deleted while its history needs its vote.
+/// A witness (a voter without data) stores only the headers of entries, so all its commands count as client commands. The witness is
+/// therefore not deleted while the other replicas of its history need its vote.
 fn has_client_command(block: &Block, is_maintenance: &dyn Fn(&Bytes) -> bool) -> bool {
     let mut commands = block
         .entries()

@@ -1,7 +1,24 @@
-//! The comparison of a peer's summary with this replica's, and the reaction to the result.
+//! Decides whether a peer's log has the same history as this replica's, and reacts to the result.
 //!
-//! A peer with the same history is accepted, and its deferred messages are handled. A peer with another history becomes a **rival**,
-//! whose messages are ignored. A **removal notice** tells its receiver that it is not a member.
+//! A group that was bootstrapped twice, or restored from old disks, can have two **histories**: logs with different entries at the same
+//! index and term. To reveal that, each leader draws a random number for its term, the term's **mark**. A log's list of marks is its
+//! **lineage**. A replica's **summary** has its lineage, its last committed entry, and a flag `leads` that a leader sets.
+//!
+//! A replica defers the messages of an unchecked peer, and requests that peer's summary. The response arrives in `on_history_summary`,
+//! the entry point of this file. The comparison of the two summaries has these results:
+//!
+//! | Result | Reaction |
+//! |---|---|
+//! | The history is the same. | The peer is accepted, and its deferred messages are handled (`on_same_history`). |
+//! | The first entries differ, but the peer has committed nothing. | Most deferred messages are dropped (`on_uncommitted_founding`). |
+//! | An operator has excluded one of the two replicas. | The deferred messages are dropped (`differs_because_of_recovery`). |
+//! | The histories differ for any other reason. | The peer becomes a **rival**, whose messages are ignored (`on_rival`). |
+//!
+//! The code also uses three terms of other modules:
+//!
+//! - An **incarnation** is the random id of a node's data directory. A group's membership records it for each member.
+//! - A **quarantined** replica may have lost votes or entries. It must leave the group and join again.
+//! - A **removal notice** is a message with the sender's membership, which tells its receiver that it is not a member.
 
 use std::sync::Arc;
 
@@ -26,7 +43,7 @@ impl Group {
             .map(|notices| &notices.newest().incarnations);
         let from_membership = &self.membership.incarnations;
         // The evidence has no incarnations at all if the membership has none, or if the replica is new. A new replica has only the
-        // membership that it was created with, which proves nothing.
+        // membership that it was created with, which proves nothing. `is_joining` is true for new and for quarantined replicas.
         let is_new_replica = self.is_joining() && !self.is_quarantined();
         let uses_incarnations = !from_membership.is_empty() && !is_new_replica;
         let recorded_incarnations = from_membership
@@ -59,10 +76,11 @@ impl Group {
         })
     }
 
-    /// Like [`Self::relation`], but keeps up a conflict between two rivals without a leader.
+    /// Like [`Self::relation`], but with a stricter comparison for two rivals without a leader.
     ///
-    /// A conflict may show only in a leader's uncommitted entries, and must not be forgotten when that leader steps down. Between
-    /// two rivals without a leader, the log that would win an election (the one with the later last term) therefore gets `leads`.
+    /// Uncommitted entries are normally compared only in a summary with the flag `leads`. Two histories may differ only in such entries,
+    /// and the rivals must stay rivals when their leader steps down. The flag is therefore set in the summary with the later last term,
+    /// because that log would win an election.
     fn compare_summaries(
         &self,
         own: &HistorySummary,
@@ -90,7 +108,7 @@ impl Group {
         let relation = self.compare_summaries(&own, sender, &reported, &theirs);
         let deferred = self.take_deferred(sender);
         // In a *quorum recovery*, an operator makes a group continue without its lost members. The group keeps those members listed
-        // for a while, but sends them nothing. This replica therefore counts as an *active member* only if both of these hold:
+        // for a while, but sends them nothing. This replica is therefore an *active member* of the peer's group only if both of these hold:
         // - The peer's membership lists this replica.
         // - The peer has sent this replica a leader's message, or is already a rival.
         let is_from_rival_or_leader =
@@ -118,6 +136,7 @@ impl Group {
                     PeerLog::MayLackCommittedEntries,
                 );
             }
+            // `FoundedTwice` means that the group was bootstrapped twice.
             Relation::Diverged | Relation::FoundedTwice => self.on_rival(sender, reported),
         }
     }
@@ -133,9 +152,9 @@ impl Group {
         deferred: Vec<Incoming>,
     ) {
         self.remove_rival(sender.node);
-        // A replica whose disk was rolled back is quarantined (`on_rollback`). It must leave the group and join again.
+        // `on_rollback` quarantines a replica whose disk was rolled back to an earlier copy.
         if self.lacks_acknowledged_entry(sender.term, &theirs) {
-            self.history.needs_write = true; // The quarantine is stored with the membership.
+            self.history.needs_write = true; // The next write to the log stores the quarantine.
             return self.on_rollback(reported);
         }
         if self.must_export_before_accepting(own, &theirs) {
@@ -149,13 +168,16 @@ impl Group {
         } else {
             PeerLog::MayLackCommittedEntries
         };
+        // The peer's commit index may show that a configuration change in this log is committed.
         self.adopt_peer_commit(sender.node, &theirs);
         self.on_membership_report(sender.node, sender.term, reported, applied, peer_log);
         self.accept_peer(sender, own, theirs, deferred);
     }
 
-    /// Whether the peer is ignored until an export is written. A common history is unproven if the peer has dropped marks that the
-    /// check needs. A joining replica has no state to export.
+    /// Whether the peer must be ignored until the node has *exported* this replica, which means saved its data to a backup file.
+    ///
+    /// A lineage keeps only its latest marks. If the peer has dropped marks that the comparison needs, the histories may differ unnoticed,
+    /// and the peer's snapshot could overwrite this replica's data. A joining replica has no data to export.
     fn must_export_before_accepting(&self, own: &HistorySummary, theirs: &HistorySummary) -> bool {
         let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
         lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(own)
@@ -175,7 +197,7 @@ impl Group {
         let is_dropped =
             |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
         for dropped in deferred.extract_if(.., is_dropped) {
-            self.refuse_recovery(dropped.sender, &dropped.rpc);
+            self.refuse_recovery(dropped.sender, &dropped.rpc); // Only the pre-vote of a quorum recovery gets a response.
         }
         if theirs.leads {
             self.history.touch_pending().verified_leader = Some(VerifiedLeader {
@@ -190,9 +212,8 @@ impl Group {
     ///
     /// If the group has recorded another incarnation of the peer's node, the peer's disk was wiped. The peer only gets a removal notice.
     ///
-    /// Otherwise one kind of deferred message is handled, and the rest are dropped: a vote request whose log is behind this replica's.
-    /// Raft refuses that vote, but adopts the request's term. If the request were dropped, this replica could stay a term behind the
-    /// peer in each of its own campaigns.
+    /// Otherwise the deferred messages are dropped, except for a vote request whose log is behind this replica's. The replica refuses that
+    /// vote, but adopts the request's term. Without that term, it could stay a term behind the peer in each of its own campaigns.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -229,14 +250,15 @@ impl Group {
     ///
     /// A delayed or duplicated summary is harmless, for two reasons:
     ///
-    /// - The nonce shows that the summary was sent after this replica's start.
+    /// - The summary echoes this replica's nonce, a number that differs at each start. It was therefore sent after the latest start.
     /// - A follower never removes an acknowledged entry within the term in which it has acknowledged that entry.
     fn lacks_acknowledged_entry(&self, term: Term, leader: &HistorySummary) -> bool {
-        // `acknowledged` is valid only in a leader's response to a request that this replica has sent since its start.
+        // `leader.acknowledged` is the last index that this replica has acknowledged to that leader. It is valid only in a response to a
+        // request that this replica has sent since its start.
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let leader_mark = leader.lineage.mark_of(term);
         // This log must reach the acknowledged index. If the entry at that index is of the leader's term, the log must also end in
-        // that term.
+        // that term. A mark's `first_index` is the index at which its term begins.
         let is_acknowledged_in_term =
             leader_mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged

@@ -1,7 +1,8 @@
 //! The return of a wiped node to its group.
 //!
-//! A node's **incarnation** is the random id of its data directory. A replica is **uncounted** if its group has recorded another
-//! incarnation of its node.
+//! A node's **incarnation** is the random id of its data directory, so it changes when the disk is wiped. A group's membership records
+//! the incarnation of each member. A replica is **uncounted** if the recorded incarnation is not that of its node: the group then does
+//! not count the replica as a member.
 //!
 //! An uncounted replica recovers without an operator:
 //!
@@ -9,19 +10,20 @@
 //! 2. The member responds with a `RemovalNotice`, which *reports* the group's membership as that member has applied it. The reported
 //!    membership lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
 //! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not
-//!    diverged. It then stops voting and campaigning. A replica of an earlier release ignores the notice, because its node id is still
-//!    listed there.
+//!    diverged. It then stops voting and campaigning.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
 //! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
 //!    first waits for two things: an election timeout without a message from it, and a repeated join request
 //!    ([`joining`](crate::raft::extensions::joining)).
+//!
+//! A replica that runs an earlier release ignores the notice of step 2, because the reported membership still lists its node id.
 
 use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::{Group, Joins, Role};
 use crate::types::Index;
 
-/// A replica that has a leader, but no recorded incarnation, periodically asks its peers for their membership. This is the period,
-/// in election timeouts.
+/// Election timeouts between two requests for the peers' membership. The period applies to a replica that has a leader, but whose own
+/// membership records no incarnation for it.
 const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Group {
@@ -57,17 +59,18 @@ impl Group {
         };
         // `member` is this node as the group has reported it, and `local_member` is this node in the replica's own membership.
         //
-        // The node normally rejoins at the reported address. After a second bootstrap, `local_member` has the address from the member
-        // list of that bootstrap. The choice then depends on whether that list equals the group's initial members (its *founders*):
-        // - A different list was updated for the second bootstrap, so the local address is used.
-        // - An equal list is a copy of the first one. The node may have moved since, so the reported address stays.
+        // The node normally rejoins at the reported address. However, a wiped node may have bootstrapped the group again from a configured
+        // member list, which then is its own membership (with index 0). The list is compared with the group's initial members,
+        // its *founders*:
+        // - If they differ, the operator has updated the list, so its address is used.
+        // - If they are equal, the list is the original one. The node may have moved since, so the reported address stays.
         let is_from_bootstrap = self.membership.index == Index::ZERO;
         if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
             member.address = local_member.address.clone();
         }
-        // The node normally keeps the reported role too. The exception is a voter that lost its disk in the middle of a join, while it
-        // was still a learner. A joining node announces the command format that it supports (`formats.rs`), so a missing announcement
-        // reveals an unfinished join.
+        // The node normally keeps the reported role too. The exception is a node that was joining as a voter, and lost its disk while it
+        // was still a learner. During a join, a node announces the newest version of the commands that it supports (`formats.rs`). If the
+        // group has recorded a lower version, the join was not finished.
         let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
         let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
         if missed_promotion && local_member.role == MemberRole::Voter {

@@ -1,12 +1,15 @@
 //! The end of a quiescence: the inputs that wake an idle replica, and the `WakeUp` messages that it sends to its peers.
 //!
-//! `failover.rs` covers the death of the leader. These are the other failures:
+//! An idle group *quiesces*: its leader sends `Quiesce` and pauses its heartbeats, and the followers suspend their election timers. The
+//! quiescence times out after `Limits::rest_ticks`. The core passes each input to `Group::wake_for`, which may end it earlier.
+//!
+//! Without heartbeats, a failure needs another signal. `failover.rs` covers the death of the leader. These are the other failures:
 //!
 //! | Failure | Reaction |
 //! |---|---|
 //! | A leader steps down, is deleted, or removes a peer. | The leader sends a `WakeUp` to each affected peer. |
 //! | A node's log fails while its connections stay open. | Each of the node's replicas sends a `WakeUp` to its peers. |
-//! | A follower's node fails. | `PeerDown` wakes the leader. Until then, membership changes assume that the node is up. |
+//! | A follower's node fails. | The input `PeerDown` wakes the leader. Until then, the leader assumes that the node is up. |
 //! | A voter returns after the group has quiesced without it. | The leader wakes at its pre-vote, or when its node connects. |
 //! | A `Quiesce` message is lost. | That follower's election timer expires, and its pre-vote wakes the leader. |
 //! | A process hangs while its connections stay open. | A replica wakes at its next request, or when the quiescence times out. |
@@ -21,7 +24,8 @@ use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 impl Group {
-    /// Wakes the replica if `input` requires it. Ticks, completions of earlier work, heartbeat responses and `Quiesce` (`Rest`) do not.
+    /// Wakes the replica if `input` requires it. Ticks, completions of earlier work, heartbeat responses and `Quiesce` do not.
+    /// `Message::Rest` is the name of `Quiesce` on the wire.
     pub(in crate::raft) fn wake_for(&mut self, input: &Input) {
         let stays_quiesced = match input {
             Input::Tick
@@ -128,8 +132,8 @@ impl Group {
 /// It should, except in two cases:
 ///
 /// - The input is a `PeerDown`, so the leader is unreachable.
-/// - The input is a message from the leader, which shows that the leader is awake. A `WakeUp` does not count, because a leader also
-///   sends one when it stops leading.
+/// - The input is a message from the leader other than `WakeUp`, which shows that the leader is awake. A `WakeUp` does not show that,
+///   because a leader also sends one when it stops leading.
 fn should_wake_leader(leader: NodeId, input: &Input) -> bool {
     match input {
         Input::Message(envelope) => envelope.from != leader || envelope.message.is_wake_up_call(),
