@@ -24,8 +24,10 @@ pub(crate) struct Start<'a, M> {
 }
 
 impl<M: StateMachine> Start<'_, M> {
-    /// Creates the node's shards, without groups. All shards share `peer_budget`, which limits the entries kept for lagging peers,
-    /// and `supervision`, through which the server manages replicas.
+    /// Creates the node's shards, without groups. All shards share two objects:
+    ///
+    /// - `peer_budget` limits the entries that are kept for lagging peers.
+    /// - `supervision` lets the server manage replicas, for example export one to a file.
     pub fn new_shards<P, R>(
         &self,
         seed: u64,
@@ -98,13 +100,16 @@ impl<M: StateMachine> Start<'_, M> {
 }
 
 /// Loads a group's applied index and snapshots, and repairs what a crash has left inconsistent. In the result, `newest` is the newest
-/// usable snapshot, and `recovered` is the index of the snapshot that this call has restored, if any.
+/// usable snapshot, and `recovered` is the index of the snapshot that this call has restored, if any. `is_renewed` is true if the call
+/// has updated the membership in the description.
 ///
 /// A received snapshot is installed in three steps, and a crash can come after each:
 ///
 /// 1. Its file is stored.
 /// 2. The log is reset to the snapshot's index.
 /// 3. The state machine restores the file.
+///
+/// The function makes these repairs:
 ///
 /// | Finding | Cause | Repair |
 /// |---|---|---|

@@ -101,7 +101,7 @@ pub(crate) struct Findings {
 }
 
 impl Findings {
-    /// Records the groups that a readable batch appends to or removes.
+    /// Records the groups that a readable batch appends to or removes. Each of `batch.records` is an item with its group.
     fn add_evidence(&mut self, batch: &Batch) {
         let sequence = batch.header.sequence;
         for record in &batch.records {
@@ -226,8 +226,8 @@ impl<'a> Walk<'a> {
                 && Some(found.header.sequence) >= expected_sequence
         });
         let next_header = next_header.copied();
-        // The first lost batch is the expected one. At the start of the log, no batch is expected, so the next valid header decides.
-        // For example, if that header belongs to batch 8:
+        // The first lost batch is normally `expected_sequence`. That value is unknown at the start of the log, so the number is then
+        // derived from the next valid header. For example, if that header belongs to batch 8:
         // - The header is at `offset`: batch 8 itself is corrupt.
         // - The header comes later: the corrupt bytes before it count as batch 7.
         let first_lost = expected_sequence.or_else(|| {

@@ -50,8 +50,8 @@ pub struct Config {
     /// The maximum bytes of appends and forwarded proposals that are queued for one peer; default 64 MiB. More are dropped.
     pub queue_bytes: usize,
     /// The maximum bytes of all other messages that are queued for one peer ([`crate::queue`]); default 8 MiB. More are dropped.
-    /// A full queue still accepts one *wake-up call* for each group, because such a call is never resent. It is the message that makes
-    /// the replica of an idle group resume its election timer.
+    /// The exception is the message that makes the replica of an idle group resume its election timer. That message is never resent,
+    /// so a full queue still accepts one for each group.
     pub control_queue_bytes: usize,
     /// The target size of a frame in bytes; default 1 MiB. A larger message gets a frame of its own, up to the limits in
     /// [`crate::frame`].

@@ -69,8 +69,8 @@ pub struct Ends {
     verifier: Arc<dyn ClientCertVerifier>,
     /// What a peer's certificate must name: its node id, its host, or nothing.
     pub(crate) check: Arc<PeerCheck>,
-    /// A second `Ends`, if the node has separate certificate files for outgoing connections. Those connections then use the `connector`
-    /// of the second `Ends`, whose own `dialling` is always `None`.
+    /// The configurations from a separate set of certificate files for outgoing connections, if the node has such files. Outgoing
+    /// connections then use the `connector` in this field instead of the one above. The nested value's own `dialling` is always `None`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
 }
 
@@ -121,7 +121,7 @@ impl Credentials {
                 let dialling = dialling_files
                     .map(|files| Renewed::open(*files, build.clone()))
                     .transpose()?;
-                // Each `Ends` that is built from the main files shares the same `dialling`, which reloads its own files.
+                // The two sets of files reload independently. A reload of `files` builds a new `Ends`, which keeps the same `dialling`.
                 let build_main = move |files: &CertificateFiles, parsed| {
                     Ok(Ends {
                         dialling: dialling.clone(),

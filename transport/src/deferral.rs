@@ -4,7 +4,7 @@
 //! urgent message causes a frame to be sent at once. A deferred message waits for at most [`DELAY`], in one of two places:
 //!
 //! - A message that makes the peer sync its log is **held** outside the send queue. In the queue, it would leave with any urgent
-//!   heartbeat, and cost an fsync of its own. A later append or proposal of the same Raft group is held too, to keep their order.
+//!   heartbeat, and cost an fsync of its own. Later appends and proposals of the same Raft group are held too, to keep the order.
 //! - Any other message is **queued**. It does not cause a frame at once, but is sent with the next one.
 //!
 //! An urgent message *releases* all held messages into the queue in two cases:
@@ -76,7 +76,7 @@ impl Deferral {
         queue.push(item, config)
     }
 
-    /// Holds or queues a message that may wait. It is treated as urgent if the connection is idle, or the batch has reached a limit.
+    /// Holds or queues a message that may wait. It is treated as urgent if the connection is idle, or too much is waiting already.
     pub fn push_deferred(
         &mut self,
         item: Item,
@@ -140,7 +140,7 @@ impl Deferral {
     }
 }
 
-/// Whether a message makes its receiver write and sync its log. An append without blocks has no entries to write.
+/// Whether a message makes its receiver write and sync its log. `blocks` holds an append's entries, and may be empty.
 fn needs_sync(message: &Message) -> bool {
     matches!(message, Message::Propose { .. })
         || matches!(message, Message::AppendEntries { blocks, .. } if !blocks.is_empty())

@@ -194,8 +194,8 @@ impl<M: StateMachine> Inner<M> {
         let is_running = match round {
             Some(Ok(round)) => {
                 let end = Instant::now();
-                // `stamp` records the end of a phase in a proposal's latency trace. The phase named `Apply` is the wait for this
-                // round, so it ends at `begin`. The phase named `Store` is the round itself.
+                // `stamp` records the end of a phase in a proposal's latency trace. Despite its name, the phase `Apply` is the wait
+                // for this round, so it ends at `begin`. The phase `Store` is the round itself.
                 for (client, _) in round
                     .completions
                     .iter()
@@ -230,6 +230,7 @@ impl<M: StateMachine> Inner<M> {
         self.metrics.applied.inc_by(round.entries as u64);
         let applied_indexes = round.marks;
         let applied = (!applied_indexes.is_empty()).then_some(ShardInput::Applied(applied_indexes));
+        // A halted group is one whose entries the state machine cannot apply.
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
         // A detached group is moving to another shard. Its apply state, which holds its waiting proposals, moves with it.
         let detached = round.detached.into_iter();

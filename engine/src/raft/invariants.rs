@@ -23,9 +23,9 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                // `applied_conf_index` is the last configuration change that was applied ("followed"). It is normally at most the commit
-                // index. A joining replica can have a membership that is newer than its log, so `membership.index` is allowed too.
-                // The same holds for a *quarantined* replica, whose disk may have lost records.
+                // `applied_conf_index` is the index of the last applied ("followed") configuration change. It is normally at most the
+                // commit index. Two kinds of replica can have a membership that is newer than their log, so `membership.index` is allowed
+                // too: a *joining* one, which awaits its first snapshot, and a *quarantined* one, whose disk may have lost records.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),

@@ -36,8 +36,7 @@
 //! # Vocabulary of the extensions
 //!
 //! - A **witness** is a member that votes but stores no data.
-//! - A **joining** replica is new to a running group, and waits for the leader's snapshot. It first asks the group for a recent
-//!   commit index, its **barrier**, which that snapshot must cover.
+//! - A **joining** replica is new to a running group, and waits for the leader's snapshot.
 //! - A **quarantined** replica may have lost votes or entries on its disk. It takes no part in Raft until it has rejoined.
 //! - Each group has a **preferred leader**, which its id selects. This spreads the leaders of many groups over the nodes.
 
@@ -135,11 +134,11 @@ pub struct Group {
     role: Role,
     /// The leader of the current term, if it is known. It is this node exactly if the role is `Leader`.
     leader: Option<NodeId>,
-    /// The latest append that matched this follower's log. It has two uses:
+    /// The term and the last index of the latest append that matched this follower's log. They have two uses:
     ///
-    /// - The follower recognises an append that only raises the commit index.
-    /// - The index caps what a heartbeat may commit, until the membership records this node's `incarnation`. Before that, the leader
-    ///   cannot detect a wiped disk, and may assume that this node still has entries that it has lost.
+    /// - An append with the same term and last index can only raise the commit index, and then needs no response.
+    /// - A heartbeat commits no entry beyond this index while the membership does not record this node's `incarnation`. Without that
+    ///   record, the leader cannot detect a wiped disk, so its match index for this node may be too high.
     latest_match: MatchedAppend,
 
     // Membership (thesis ch. 4)
@@ -180,10 +179,10 @@ pub struct Group {
     quiescence: Quiescence,
     /// The version of the state machine's commands that this node supports.
     format: NodeFormat,
-    /// The term in which this replica has transferred its leadership away, or zero. While it is set, the replica does not ask to get
-    /// the leadership back, even as the preferred leader.
+    /// The term in which this replica has transferred its leadership away, or zero for none. After such a transfer, the replica does
+    /// not ask to get the leadership back, even as the preferred leader.
     transferred_away_in: Term,
-    /// Ticks since this replica last asked for the membership. The request is repeated until the membership records `incarnation`.
+    /// Ticks since this replica last asked its peers for the membership. It keeps asking until the membership records `incarnation`.
     membership_request_elapsed: u32,
     /// Whether the replica started as an initial member with an empty log. Either the group is new, or this node's disk was wiped.
     is_new_initial_member: bool,
@@ -244,8 +243,8 @@ impl Group {
             .map_or_else(Effects::default, |effects| *effects)
     }
 
-    /// Takes `buffer` for the next effects, unless the replica already has one. This saves an allocation. `buffer` is an earlier result
-    /// of [`Self::take_effects_buffer`] that the caller has emptied.
+    /// Moves `buffer` into `self.effects` if that field is `None`, which saves an allocation. `buffer` is an earlier result of
+    /// [`Self::take_effects_buffer`] that the caller has emptied.
     pub(crate) fn reuse_effects(&mut self, buffer: &mut Option<Box<Effects>>) {
         if self.effects.is_none() {
             self.effects = buffer.take();

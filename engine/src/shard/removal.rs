@@ -11,19 +11,23 @@
 //! of the new replica. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining
 //! data.
 //!
-//! The shard tracks a group in `turn.scheduled_removals` before step 1, in `removing` until step 4, and in `left_groups` afterwards.
-//! `turn` holds the data that all replicas of the shard share, and `turn.out` collects the work that the shard hands to its caller.
+//! The module `steps` runs these four steps, and `records` uses the record afterwards. This file answers queries about the deletions
+//! in progress, which the shard tracks in three fields:
 //!
-//! The module `steps` runs these four steps, and `records` uses the record afterwards. This file tracks the deletions in progress.
+//! - `turn.scheduled_removals` has the group before step 1. `turn` holds the data that all replicas of the shard share.
+//! - `removing` has it from step 1 to step 4.
+//! - `left_groups` has it afterwards.
 //!
 //! # Before and after a deletion
 //!
-//! A replica that may hold the last copy of a write is *exported* before step 1: the node saves its data to a file. The module `outcasts`
-//! stops such a replica after a quorum recovery.
+//! A replica that may hold the last copy of a write is *exported* before step 1: the node saves its data to a file.
+//! One example is an *outcast*: its group has lost its quorum, and an operator has continued the group without it (module `outcasts`).
 //!
 //! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
 //! after a disk was replaced. In that case a *rejoin* follows step 4: a new, empty replica is created, and asks to join the group.
-//! The rejoin waits until the module `orphans` has deleted any *orphan snapshots*, which arrived while the group had no replica here.
+//!
+//! An *orphan snapshot* is one that arrived while the group had no replica here. The module `orphans` deletes such snapshots, and a
+//! rejoin waits for that too.
 
 mod orphans;
 mod outcasts;
@@ -55,7 +59,7 @@ pub(super) struct PendingRemoval {
     is_durable: bool,
     /// The number of the replica's snapshot tasks (saves and restores) that are still running.
     running_tasks: u32,
-    /// Whether step 3 has failed. The next startup then deletes the state, and no rejoin starts before that.
+    /// Whether step 3 has failed. The deletion, and any rejoin, must then wait for the node's next startup.
     pub has_deletion_failed: bool,
 }
 
@@ -109,7 +113,7 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // The result is false for an exporting replica that will rejoin. A request to join its group would otherwise be refused.
+        // An exporting replica that will rejoin does not count as being removed, so that a request to join its group is not refused.
         let will_rejoin =
             (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);
@@ -118,7 +122,8 @@ impl<P, R> Shard<P, R> {
             || self.turn.supervision.is_outcast(group)
     }
 
-    /// Returns the lifecycle phase of this node's replica of a group, or `None` if the node has no record of one.
+    /// Returns the lifecycle phase of this node's replica of a group, such as `Member`, `Deleting` or `Left`. The result is `None` if
+    /// the node knows of no present or former replica.
     pub(super) fn phase_of(&self, group: GroupId) -> Option<Phase> {
         let is_deleting = self.turn.scheduled_removals.contains_key(&group)
             || self.removing.contains_key(&group)
@@ -130,7 +135,8 @@ impl<P, R> Shard<P, R> {
         self.groups.get(&group).map(Replica::phase).or_else(left)
     }
 
-    /// Fails the callers that wait for a deletion or a rejoin, because a log failure has permanently stopped the shard.
+    /// Fails the callers that wait for a deletion or a rejoin, because a log failure has *fenced* (permanently stopped) the shard.
+    /// The responses go to `turn.out`, the shard's output.
     pub(super) fn fail_removals(&mut self, error: &crate::traits::LogError) {
         for removing in self.removing.values_mut() {
             let leave_callers = removing.leave_callers.drain(..);

@@ -45,10 +45,10 @@ pub(super) struct Replica<P, R> {
     pub(super) proposals: SmallQueue<Proposal<P>>,
     /// Proposals that *pacing* holds back, so that this group's log writes do not slow down the other groups ([`super::pacing`]).
     pub(super) held_proposals: Option<Box<HeldProposals>>,
-    /// Pacing is switched off until this tick, so no proposal is delayed before it.
+    /// The tick until which pacing is switched off.
     pub(super) pacing_resumes_at: u64,
-    /// A log write that is not durable yet, and whose completion the replica polls for ([`super::durability`]). The completion of any
-    /// other write is reported to the replica.
+    /// A pending log write for which the shard sends no notification. The replica checks by itself, at its next input, whether that
+    /// write is durable ([`super::durability`]).
     pub(super) polled_write: Option<PolledWrite>,
     /// Open read index requests, each with the reads that wait for it.
     pub(super) read_requests: SmallQueue<ReadRequest<R>>,
@@ -61,7 +61,7 @@ pub(super) struct Replica<P, R> {
     /// The index of the last committed entry that the core has returned for applying. The entry may not have reached the apply stage
     /// yet, because a membership change holds entries back.
     pub(super) submitted_index: Index,
-    /// The state of a membership change, a repair of the state machine, or a move to another shard. `None` if none is in progress.
+    /// The progress of a membership change, a repair of the state machine, or a move to another shard. `None` if none is running.
     pub(super) transitions: Option<Box<Transitions<P>>>,
     pub(super) snapshots: Snapshots,
     /// Tracks the entries and snapshot files that are kept only because a peer needs them.
@@ -91,7 +91,8 @@ pub(super) struct Replica<P, R> {
 impl<P, R> Replica<P, R> {
     /// Creates the replica around its core. `newest` is the newest snapshot on the disk.
     pub(super) fn new(group: GroupId, mut raft: Group, newest: Option<Snapshot>) -> Self {
-        // This lets the core ask for an export, which saves the replica's data to a file, before a leader overwrites it (see `exports.rs`).
+        // An *export* saves the replica's data to a file. This call lets the core ask for one before a leader overwrites data that
+        // the group may lack (see `exports.rs`).
         raft.enable_exports();
         let snapshots = Snapshots::new(newest, raft.log().first().prev());
         let mut retention = Retention::default();
@@ -124,13 +125,13 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// The replica's main phase. A replica can be in several phases at once, and the main one is the first that `phases` returns.
-    /// A replica in no special phase is a `Member`.
+    /// Returns the replica's main phase: the first that `phases` returns, or `Member` if there is none.
     pub(super) fn phase(&self) -> Phase {
         self.phases().next().unwrap_or(Phase::Member)
     }
 
-    /// Returns all phases that the replica is in. `Refilling`, the wait for a snapshot, is left out for a witness, which needs no state.
+    /// Returns the replica's phases, of which there can be several at once. A witness has no state, so the result never includes
+    /// `Refilling` (the wait for a snapshot) for a witness.
     fn phases(&self) -> impl Iterator<Item = Phase> {
         let is_relevant = |phase: &Phase| !(self.is_witness && *phase == Phase::Refilling);
         self.raft.phases().filter(is_relevant)
@@ -227,7 +228,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Releases the replica's share of this shard's memory budgets.
+    /// Resets the replica's usage to zero in the shard's three memory budgets: for cached entries, for entries in the apply stage, and
+    /// for uncommitted entries.
     pub(super) fn release_budgets(&mut self, turn: &mut Turn<P, R>) {
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, 0);

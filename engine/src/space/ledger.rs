@@ -88,8 +88,8 @@ pub(super) struct Totals {
     pub unwritten_bytes: u64,
     /// The bytes that loans have written. Revoking the loans would free them.
     pub lent_bytes: u64,
-    /// The number of large loans, which exceeded 1/32 of the reserve when they were granted. Large loans are limited by their number,
-    /// and small ones by their total size.
+    /// The number of large loans. A loan is *large* if it exceeded 1/32 of the reserve when it was granted, and *small* otherwise.
+    /// When space is short, the account limits the number of large loans, and the total size of small ones.
     pub large_loans: u64,
     /// The total size of the small loans.
     pub small_loan_bytes: u64,

@@ -1,7 +1,15 @@
 //! The state that recovery builds while it reads the log, and the effect of each batch on that state.
 //!
-//! An operator's *repair* of a corrupt log leaves two further things to apply. A *hole* is a corrupt region, which is skipped. A
-//! *quarantine* discards the entries of a group that the corruption affects.
+//! The log is a sequence of files, called *segments*, and is appended to the last one, the *active* segment. A segment holds numbered
+//! *batches*. Each batch has a header, and *items* that each describe one change to a group. A segment's optional *index file* holds
+//! a copy of those items, so that recovery need not read the segment itself.
+//!
+//! The module `replay` reads the files in order, and calls the `apply_*` functions here to update a `Scan`.
+//!
+//! If an operator has *repaired* a corrupt log, the scan also applies the results of that repair:
+//!
+//! - A *hole* is a corrupt region, which the scan skips.
+//! - A *quarantine* discards the entries of a group that the corruption affects.
 
 use std::sync::Arc;
 
@@ -24,7 +32,8 @@ pub(crate) struct Scan {
     pub(crate) last_sequence: u64,
     /// The oldest segment that the log still needs.
     pub(crate) oldest: SegmentId,
-    /// Whether the last batch has items. No later header proves that it is durable, so an empty batch must follow it.
+    /// Whether the last batch has items. Only the header of a later batch can prove that such a batch was durable, so the log must
+    /// append an empty batch after it.
     pub(crate) is_tail_unproven: bool,
     /// Segments before `oldest`, which the log no longer needs.
     pub(crate) dead: Vec<SegmentId>,
@@ -33,7 +42,7 @@ pub(crate) struct Scan {
     /// The earlier repairs. The scan has applied the first `repairs_applied` of them.
     pub(crate) repairs: Repairs,
     pub(super) repairs_applied: usize,
-    /// Whether the log was shut down cleanly, so that its tail cannot be torn.
+    /// Whether the log was shut down cleanly, so that its last batch cannot be partly written.
     pub(crate) is_clean_shutdown: bool,
     /// The segments in use with their index files, oldest first. The list is empty if the log has repairs.
     pub(crate) indexed_segments: Vec<IndexedSegment>,
@@ -143,8 +152,8 @@ pub(super) fn apply_batch(scan: &mut Scan, batch: &Batch) {
     scan.is_tail_unproven = header.item_count > 0;
 }
 
-/// Replays the quarantines of earlier repairs. A repair is due when the scan reaches the batch with which the log ended at the time
-/// of that repair. Later batches then apply on top of the quarantine.
+/// Applies the quarantines of each earlier repair that the scan has reached. `repair.through` is the log's last batch at the time of
+/// the repair. The quarantine takes effect directly after that batch, so that later batches apply on top of it.
 pub(super) fn apply_quarantines(scan: &mut Scan) {
     while let Some(repair) = scan.repairs.list.get(scan.repairs_applied)
         && repair.through <= scan.last_sequence

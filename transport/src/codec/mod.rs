@@ -7,7 +7,7 @@
 //!
 //! The sender and the receiver are not encoded, because they are the two ends of the connection.
 //!
-//! This file has the kinds of message, and the protocol version that each one needs. The parts are:
+//! This file has the kinds of message, and the protocol version that each one needs. The submodules are:
 //! - `encode` and `decode`, which handle whole messages.
 //! - `refusals`, which has the codes for refused proposals and join requests.
 //! - `fields`, which handles integers, flags, counts and byte strings.

@@ -1,7 +1,15 @@
-//! The side of the handshake that has accepted the connection. It reads the dialler's hello (`receive`), and then runs the other steps
-//! (`respond`).
+//! The handshake of an incoming connection. The other end, which has opened the connection, is the *dialler*.
 //!
-//! A *twin* is another process that runs under the same node id.
+//! `receive` runs step 1, and `respond` runs the others:
+//!
+//! 1. The dialler sends its *hello*, which has its node id, its protocol version and the kind of connection.
+//! 2. This node sends its own hello, and checks the dialler's hello and any certificate.
+//! 3. Both ends prove that they know the cluster's secret, if there is one.
+//! 4. The ends exchange their random process ids, which reveal a *twin*: a second process under the same node id. They also exchange
+//!    the ids of their *directories*. A directory is a cluster's optional registry of nodes, and a node in it is *enrolled*.
+//! 5. The dialler sends its own address, and the ends exchange their addresses for clients. This depends on the kind of connection.
+//!
+//! A dialler with an older minor version omits steps 4 and 5, or parts of them.
 
 use std::num::NonZeroU64;
 
@@ -76,6 +84,7 @@ pub(crate) async fn respond(
         stream.writer.send(&our_hello).await?;
     }
     check_hello(config, theirs)?;
+    // The incarnation is the random id of a node's data on disk.
     let is_from_self = theirs.from == ours.from && theirs.incarnation == ours.incarnation;
     if is_from_self && theirs.to == ANY_NODE {
         // This node has dialled an address to learn who listens there, and has reached itself. The dialling side learns that from
@@ -102,6 +111,7 @@ pub(crate) async fn respond(
         }
         send_process_and_directory(&mut stream, common, &peer_info).await?;
     }
+    // An enrolled node refuses diallers that its directory does not admit. An inquiry, a single request outside Raft, is exempt.
     if theirs.kind != INQUIRY {
         common
             .admission
@@ -141,6 +151,8 @@ async fn read_purpose(stream: &mut Stream, theirs: Hello) -> Result<Purpose, Err
 }
 
 /// Returns the dialler's node id, if that node may dial this kind of connection.
+///
+/// Of two nodes, only the lower id dials for Raft messages. The higher id may send an *introduction*, which asks the lower id to dial.
 fn check_dialler(config: &Config, theirs: Hello) -> Result<NodeId, Error> {
     let own = config.node.get();
     let may_dial = match theirs.kind {

@@ -1,5 +1,6 @@
 //! The start and the end of a link's connections, and the reports of these events.
 //!
+//! A **link** is this node's record of one peer. It holds the peer's addresses, and at most one connection with its send queue.
 //! A connection's **generation** is its serial number.
 //! The **observer** is the engine's callback for received messages and connection events.
 //!
@@ -31,7 +32,7 @@ pub enum Reached {
     /// The address has a source outside the link, so the link's stored addresses do not change. There are two cases:
     ///
     /// - The peer dialled, and announced the address in its handshake.
-    /// - This node dialled, and its address book supplied the address.
+    /// - This node dialled, and the address came from the node-wide address book.
     Told(PeerAddress),
     /// The peer dialled, and its version does not announce where it listens. The value is the source address of its connection.
     Unknown(PeerAddress),
@@ -93,8 +94,8 @@ impl Link {
         };
         self.update_gauges(&state);
         self.report_failure(&mut state, &ended.address, ConnectionState::Broken, error);
-        // `report_failure` calls `notify_down` only for some errors. The end of a connection needs that call after any error, because
-        // idle groups have no other way to notice that their leader is gone.
+        // `report_failure` calls `notify_down` only for some errors. The end of a connection needs that call after any error: idle
+        // groups pause their heartbeats, and rely on this call to notice that their leader is gone.
         self.notify_down(&mut state);
         drop(state);
         self.changed.notify_waiters();

@@ -1,5 +1,9 @@
-//! The verifier of clients' certificate chains. It wraps the standard verifier of `rustls`, and adds the extended check of
-//! [`super::chain`].
+//! The verifier of clients' certificate chains. It wraps the standard verifier of `rustls`, and adds an *extended check*
+//! ([`super::chain`]), which fills two gaps:
+//!
+//! - The standard verifier ignores the path length constraint and the revocation of a trusted CA (an *authority*).
+//! - The standard verifier rejects a leaf certificate that has X.509 version 1 or `CA:TRUE`. The extended check accepts such a leaf by
+//!   verifying a normalised copy. The function `readable` supplies that copy for the check of a handshake's signature.
 
 use std::error::Error;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! How a node joins a running group, and how the leader handles its requests. `joining/goal.rs` has the side of the node that asks.
 //!
-//! In the thesis, an administrator tells the leader to add a server (thesis §4.1). Here the new node asks for itself, and repeats
+//! In the thesis, an administrator tells the leader to add a server (thesis §4.1). Here the new node itself asks, and repeats
 //! its `Join` request until it has the role that it wants. Each request causes at most one configuration change:
 //!
 //! | The node is | It asks to be | The leader |
@@ -18,8 +18,8 @@
 //!
 //! 1. The new replica sends `Join` to any member, which forwards it to the leader.
 //! 2. The replica also asks the leader for the commit index, which a quorum confirms. This index is the replica's **barrier**. The
-//!    replica refuses any candidate or snapshot that is behind the barrier. This rule protects the entries that its node may have
-//!    acknowledged as an earlier member ([`super::barrier`]).
+//!    replica refuses any candidate or snapshot that is behind the barrier. Its node may have been a member before, and its vote
+//!    could otherwise elect a candidate that lacks entries which the earlier replica helped to commit ([`super::barrier`]).
 //! 3. The leader adds the node as a learner, and sends it appends.
 //! 4. The replica accepts no entries yet. Once it has its barrier, it asks for a snapshot.
 //! 5. The replica installs the snapshot, and regards itself as a member from then on. Until then it is *joining*, and never campaigns.
@@ -132,8 +132,9 @@ impl Group {
 
     /// Adds a wiped node as soon as the removal of its former incarnation is applied.
     ///
-    /// The leader does not wait for another request, because the time between the two changes must be short. A node that is wiped
-    /// once more in that time looks like a member that has left, and does not rejoin by itself.
+    /// The leader does not wait for another request, because the time between the removal and the addition must be short. If the node
+    /// is wiped again in that time, it finds that the group does not list it. It then looks like a member that has left on purpose, and
+    /// does not rejoin by itself.
     pub(in crate::raft) fn add_wiped_node_again(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -175,8 +176,8 @@ impl Group {
             // The node seems to be wiped. The recorded incarnation is removed only on two conditions:
             // - The request is repeated. That gives the sender time to check that no other process with its node id runs at the
             //   recorded address.
-            // - The recorded incarnation is silent. A response would show that it is the current one, and that the request is a
-            //   delayed one from before an earlier wipe.
+            // - The recorded incarnation has not responded to the leader recently. If it still responds, it is the node's current
+            //   incarnation, and the request is a delayed one from an older incarnation.
             let may_remove =
                 self.start_round_and_check_repeat(request) && !self.has_responded_recently(node);
             return Ok(may_remove.then_some(Change::Remove(node)));
@@ -271,7 +272,7 @@ impl Group {
         };
         let previous = leader.join_rounds.get(&request.node);
         let round = JoinRound {
-            // `on_join` has just stored this request's flag in the previous round (`update_lacks_barrier`), so it is copied from there.
+            // `on_join` has just written this request's `lacks_barrier` into the previous round, so the value is up to date.
             lacks_barrier: previous.is_some_and(|previous| previous.lacks_barrier),
             incarnation: request.incarnation,
             catch_up_index: self.log.commit(),

@@ -1,7 +1,15 @@
 //! The start of a replica from its stored state.
 //!
-//! A **joining** replica waits for its first snapshot, and a **quarantined** one may have lost votes or entries. Both first ask the
-//! group for a recent commit index, their **barrier**. The **preferred leader** is the voter that the group's id selects.
+//! A replica starts in one of three conditions:
+//!
+//! - A **member** takes part in Raft at once.
+//! - A **joining** replica is new to a running group, and waits for its first snapshot.
+//! - A **quarantined** replica may have lost votes or entries on its disk, and must join its group again.
+//!
+//! The last two cannot tell from their own logs what the group has committed. They first ask the group for a recent commit index,
+//! their **barrier**.
+//!
+//! Each group has a **preferred leader**, a voter that the group's id selects. This spreads the leaders of many groups over the nodes.
 
 use std::sync::Arc;
 
@@ -58,6 +66,7 @@ impl Group {
             mut membership,
         } = description;
         let stored_barrier = membership.stored_barrier();
+        // The history is a summary of the log, by which replicas detect diverged copies of a group. It is stored inside the membership.
         let history = History::restore(&mut membership, seed, own.incarnation);
         let mut rng = SmallRng::seed_from_u64(seed);
         // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
@@ -82,10 +91,10 @@ impl Group {
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
-            // The replica is joining or quarantined. Its state machine's data is unusable, so nothing is applied until a snapshot arrives.
+            // A joining or quarantined replica has no usable data in its state machine, so it applies nothing until a snapshot arrives.
             //
-            // The condition exempts a replica that was stored as quarantined and has log entries. Its disk was restored from an older
-            // copy, so its state machine's data is old, but still matches the log.
+            // One case skips this branch: the standing is `Lost`, and the log has entries. The disk was then restored from an older
+            // copy, so the state machine's data is old, but still matches the log.
             log.mark_state_lost();
         }
         let is_new_initial_member = lifecycle.is_member() && log.last() == Index::ZERO;

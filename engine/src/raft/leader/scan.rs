@@ -8,26 +8,26 @@ impl Group {
     /// Scans the log for pending configuration changes after a restart. `source` reads the entries from the disk.
     ///
     /// A restarted replica does not know which of its unapplied entries are configuration changes. Most replicas find out as they apply
-    /// the entries. These five need to know earlier, and run the scan:
+    /// the entries. A replica runs the scan only if it needs to know earlier, which happens in five cases:
     ///
-    /// - A leader. It accepts no proposal and commits nothing until the scan is complete.
-    /// - A replica that a peer has notified of its removal.
-    /// - A replica whose state machine cannot apply entries, but which may have to lead for a while
+    /// - The replica leads. It accepts no proposal and commits nothing until the scan is complete.
+    /// - A peer reports that the group has removed the replica. The report counts only if that peer has applied the last change in
+    ///   this replica's log.
+    /// - The replica cannot apply entries, but may have to lead because no other member wins an election
     ///   ([`refill`](crate::raft::extensions::refill)).
-    /// - A replica that must acknowledge entries, and whose log may hold an uncommitted change. Its acknowledgement could commit the
-    ///   removal of the last voter that has the state machine's data.
-    /// - A voter that may have to issue a *barrier* in place of the leader ([`barrier`](crate::raft::extensions::barrier)).
-    ///
-    /// A barrier is a committed index that a new replica requests. The replica's log is empty, so it uses the barrier instead to judge
-    /// whether a candidate is up to date.
+    /// - The log may hold an uncommitted change. The replica must inspect that change before it acknowledges entries, because the
+    ///   change could remove the last voter that has the state machine's data.
+    /// - The replica may have to tell a new member the commit index, in place of the leader. That index is the new member's *barrier*:
+    ///   its own log is empty, so it votes only for candidates that have reached the barrier
+    ///   ([`barrier`](crate::raft::extensions::barrier)).
     pub(in crate::raft) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // A barrier normally comes from the leader, and needs the confirmation of a quorum that excludes the new replica. There may be no
-        // such quorum if the group has no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every
-        // quorum then issues the barrier. It needs no confirmation, because nothing can have been committed without it.
+        // The leader normally issues a barrier, after a quorum without the new member has confirmed the commit index. That may be
+        // impossible if the group has no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every
+        // quorum then issues the barrier. Such a voter has all committed entries, so it needs no confirmation.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);

@@ -1,4 +1,9 @@
 //! The encoding of a membership. Configuration changes use the encodings of its parts too.
+//!
+//! Besides the members, a membership records two kinds of value:
+//!
+//! - An *incarnation* is the random id of a member's data directory, which changes when the disk is wiped.
+//! - A *format* is a version number of the state machine's commands. The group has one, and so has each member.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +22,12 @@ const ENCODING_VERSION: u8 = 3;
 const ENCODING_VERSION_WITH_FORMATS: u8 = 4;
 
 impl Membership {
-    /// Encodes the membership for storage: a version, the index, the members, any outgoing half, the incarnations, and any formats.
+    /// Encodes the membership for storage: a version, the index, the members, the outgoing members of a joint configuration, the
+    /// incarnations, and any formats.
     ///
-    /// The fields `formats.founders` and `formats.history_summary` must be stored too. They cannot be appended, because earlier releases
-    /// reject trailing bytes. Each is instead hidden among the members as a *note* (`compat/notes.rs`), which those releases skip:
+    /// Two further fields must be stored: `formats.founders` (checksums of the initial members) and `formats.history_summary` (a summary
+    /// of the replica's log). They cannot be appended, because earlier releases reject trailing bytes. Each is instead hidden among the
+    /// members as a *note* (`compat/notes.rs`), which those releases skip:
     ///
     /// 1. A note is a dummy member record, whose host name holds the data.
     /// 2. The note has the first member's id, and precedes that member's real record.

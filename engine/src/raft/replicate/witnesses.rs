@@ -16,12 +16,12 @@ impl Group {
     /// 2. Only the witness has received the entry.
     /// 3. The witness cannot lead, and refuses to vote for the shorter log. The group must wait for the failed leader.
     ///
-    /// Witnesses therefore get an entry only when it is durable on the leader, and has reached certain other voters:
+    /// Witnesses therefore get an entry only when it is durable on the leader. They also wait for other voters, in one of two ways:
     ///
-    /// - Usually, these are all *timely* voters with data. A voter is timely if it is reachable, and has the log as it was a few ticks
-    ///   ago. Witnesses do not wait for a voter that is not timely, because its failure would then stop the group.
-    /// - A leader that is being removed or demoted has no vote in the pending or the current configuration, and cannot be elected again.
-    ///   Witnesses then wait for one possible *successor*, however long that takes: a voter with data in that configuration.
+    /// - Usually, the entry must have reached all *timely* voters with data. A voter is timely if it is reachable, and has all entries
+    ///   that the leader had a few ticks ago. Waiting for the other voters too would let one failed voter stop the group.
+    /// - If the leader is being removed or demoted, it cannot be elected again. The entry must then have reached at least one possible
+    ///   *successor*, however long that takes. A successor is a voter with data in the configuration in which the leader has no vote.
     pub(super) fn last_index_for_witnesses(&self) -> Index {
         let Role::Leader(leader) = &self.role else {
             return Index::ZERO;
@@ -30,10 +30,11 @@ impl Group {
             return Index::ZERO; // the caller does not use the result
         }
         if self.is_recovering() {
-            return self.log.durable(); // each commit waits for all survivors
+            return self.log.durable(); // a recovery from a lost quorum commits an entry only when all remaining members have it
         }
         if self.log.has_unscanned_entries() {
-            return self.log.commit(); // an entry that was not scanned since the restart may be a configuration change
+            // After a restart, the leader does not know yet whether its log holds a configuration change that takes its vote away.
+            return self.log.commit();
         }
         let best_data_voter_match = |configuration: &Configuration| {
             let peers = leader.peers.iter();
@@ -41,12 +42,12 @@ impl Group {
             let best = data_voters.map(|(_, peer)| peer.matched).max();
             best.unwrap_or_default()
         };
-        let next = self.pending_configuration();
+        let next = self.pending_configuration(); // the index and the result of a configuration change that is not applied yet
         let pending = next.iter().map(|(_, next)| next);
         let pending_and_current = pending.chain([&*self.configuration]);
         let without_own_vote = pending_and_current.filter(|voters| !voters.votes(self.node));
-        // The highest index that a possible successor holds. If both configurations lack the leader, the lower of their results counts.
-        // The value is `None` in the usual case, in which the leader is a voter in both.
+        // The highest index that a possible successor holds, or `None` in the usual case, in which the leader keeps its vote.
+        // If the leader votes in neither the pending nor the current configuration, each of the two needs a successor with the entry.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
         let on_timely_data_voters = || {
             let [older_last_index, _] = leader.recent_last_indexes; // the end of the log a few ticks ago

@@ -1,7 +1,11 @@
 //! Compacts a replica's log: after a save, or on request.
 //!
-//! A **save** is a snapshot or a flush, and makes the state durable. The log is compacted only as far as the state is durable. A
-//! **witness** is a voter without state. Its log is compacted without a save.
+//! The **state** is the group's data in the state machine. A **save** makes it durable: it writes a snapshot file, or flushes a state
+//! machine that keeps its data on disk. The log is compacted only as far as the state is durable.
+//!
+//! A **witness** is a voter without state. Its log is compacted without a save.
+//!
+//! The parameter `turn` holds the settings and the output that all replicas of a shard (an event loop) share.
 
 use crate::events::SnapshotEvent;
 use crate::raft::effects::Input;
@@ -23,7 +27,7 @@ impl<P, R> Replica<P, R> {
         } else {
             self.snapshots.requested_log_length = Some(retained_entries);
             if is_snapshot_current && !self.saves_by_flush(turn) {
-                // The newest snapshot covers all submitted entries, so the compaction needs no further save.
+                // The newest snapshot covers all entries that were passed to the state machine, so the compaction needs no further save.
                 self.compact_after_save(turn, self.snapshots.index());
             } else {
                 self.maybe_save(turn);
@@ -78,13 +82,13 @@ impl<P, R> Replica<P, R> {
         let end = Index(index.0.saturating_sub(retained_entries));
         self.compact_as_peers_allow(turn, end);
         self.mark_dirty(turn); // the shard must collect this replica's effects
-        self.compact_unreadable(turn);
+        self.compact_unreadable(turn); // discards entries that the disk cannot read, if the durable state covers them
     }
 }
 
 impl<P, R> Shard<P, R> {
     /// Makes a group's state durable, and compacts its log down to `retained_entries` applied entries. Entries that a live peer
-    /// still needs are kept, up to the node's limit for such entries. The next turn returns the effects.
+    /// still needs are kept, up to the node's limit for such entries. The shard's next loop iteration returns the effects.
     pub fn shorten_log(&mut self, group: GroupId, retained_entries: u64) {
         self.with_replica(group, |replica, turn| {
             replica.shorten_log(turn, retained_entries);

@@ -1,5 +1,11 @@
-//! The leader of a quorum recovery. It commits with the remaining members, the **survivors**, and removes all other members, the
-//! **lost** ones, one at a time.
+//! The leader of a quorum recovery, in which an operator shrinks a group that has permanently lost its quorum.
+//!
+//! The members that remain are the **survivors**, and all others are **lost**. The leader proceeds as follows:
+//!
+//! 1. It takes office with the votes of all survivors (`lead_survivors`).
+//! 2. It removes the lost members, with one configuration change each (`advance_recovery`).
+//! 3. While the survivors are too few for a quorum, it commits an entry when all of them have it (`recovery_commit_limit`).
+//! 4. The normal commit rule applies again as soon as the survivors are a quorum of the shrinking membership.
 
 use std::collections::BTreeSet;
 
@@ -43,14 +49,15 @@ impl Group {
 
     /// Returns the last index that the survivors may commit without being a quorum, or `None` if they are a quorum already.
     ///
-    /// One of the recovery's configuration changes, called Q here, makes the survivors a quorum. The limit depends on Q:
+    /// One of the recovery's configuration changes, called Q here, makes the survivors a quorum. With two survivors of five voters, for
+    /// example, Q is the second removal. The limit depends on Q:
     ///
     /// | Q is | Limit |
     /// |---|---|
     /// | Not in the log yet | The end of the log |
     /// | In the log, but not applied | The index of Q, so that later entries need a normal quorum |
     /// | Applied | `None` |
-    /// | Possibly among the stored entries, which are not scanned yet after a restart | The commit index, so nothing new commits |
+    /// | Unknown, because the log has not been searched for changes since a restart | The commit index, so nothing new commits |
     ///
     /// Without the limit:
     ///
