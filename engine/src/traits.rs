@@ -293,8 +293,8 @@ pub trait Transport: Send + Sync + 'static {
         self.send(envelopes)
     }
 
-    /// Whether this node, which has lost its data, may *displace* (replace) its former self in a group's membership. `address` is the
-    /// address that the membership lists for this node's id. The result is true only if no other process with that id still runs there.
+    /// Whether this node, which has lost its data, may replace the member that a group still lists under this node's id. `address` is
+    /// that member's address. The result is true only if no other process with the same id still runs there.
     ///
     /// If such a process was seen earlier and the address is silent now, the process may only be restarting. The result is then true
     /// only if an operator has told this node to join (`is_join_requested`).

@@ -78,7 +78,7 @@ impl Balancer {
 }
 
 /// Returns the source shard, the target shard, and the share to move, in thousandths of the source's load. Moving that share
-/// would make both loads equal. Returns `None` if no move is needed.
+/// would make both loads equal. For example, loads of 900 and 100 give 444, which is 400 of 900. Returns `None` if no move is needed.
 fn plan_move(loads: &[u64]) -> Option<(usize, u32, u32)> {
     let shards = || loads.iter().copied().zip(0..);
     let (max_load, from) = shards().max_by_key(|&(load, _)| load)?;

@@ -1,10 +1,10 @@
-//! The lifecycle of a replica, from its creation to its deletion, as one state machine.
+//! The phases of a replica ([`Group`]), from its creation to its deletion.
 //!
-//! The Raft paper assumes that a server keeps its disk and its state machine's data. A replica here can lose either, and can leave
-//! its group and return. Its [`Phase`] says what it may do meanwhile.
+//! The Raft paper assumes that a server keeps its disk and its state machine's data (its *state*). A replica here can lose either,
+//! and can leave its group and return. Its [`Phase`] says what it may do meanwhile. A healthy replica is in the phase `Member`.
 //!
 //! `Group::phase` computes the phase, `Phase::rights` says what each phase allows, and `Phase::may_become` lists all transitions.
-//! The table shows the main paths. The variants of [`Phase`] explain each name.
+//! The variants of [`Phase`] define the phases. The main paths through them are:
 //!
 //! | Event | Phases |
 //! |---|---|
@@ -14,7 +14,7 @@
 //! | The disk was wiped. | `Uncounted` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
 //! | The disk was rolled back to an older copy. | `Quarantined` → `Deleting` → `Rejoining` → `AwaitingRole` → `Member` |
 //! | The group continues without the replica, and may lack its data. | `Outcast` or `Exporting` → `Deleting` → `Left` |
-//! | The state machine's data (the *state*) is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
+//! | The state is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
 //! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
 //!
 //! The conditions of several phases can hold at once, for example those of `Halted` and `InConflict`. The replica's phase is then the
@@ -44,14 +44,15 @@ pub(crate) enum Phase {
     /// A *quorum recovery* has excluded the replica: after a loss of quorum, an operator has continued the group with other members
     /// only. The replica is stopped like an `Exporting` one, but another recovery may include it again.
     Outcast,
-    /// The replica's disk may have lost a vote or an acknowledged entry, so it has to leave its group and join again.
+    /// The replica's disk may have lost a vote or an acknowledged entry, for example in a rollback to an older copy. The replica has
+    /// to leave its group and join again.
     Quarantined,
     /// Like `Joining`, but the node has created the replica automatically, to replace one whose disk was wiped or rolled back to an
     /// older copy.
     Rejoining,
-    /// The replica is new to a running group. It first asks for the group's commit index, its *barrier*. That index covers every
-    /// committed entry that an earlier replica on this node may have acknowledged. The replica becomes a member when it receives a
-    /// snapshot that reaches the barrier.
+    /// The replica is new to a running group, and has no log. It first asks for the group's commit index, its *barrier*. It becomes a
+    /// member when it receives a snapshot that reaches the barrier. Such a snapshot includes every committed entry that an earlier
+    /// replica on this node may have acknowledged.
     Joining,
     /// The node's disk was wiped, so the replica counts for no quorum, and must join again. The group detects the wipe because it
     /// records each member's *incarnation*: the random id of the node's data directory, which a wipe changes.
@@ -88,8 +89,8 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// Only a candidate that has applied a newer configuration than the one that lists another incarnation of this node as the
-    /// member ([`Group::own_incarnation_may_vote`]).
+    /// The group's configuration has recorded another incarnation of this node. Only a candidate that has applied a newer
+    /// configuration can get the vote ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
 }
@@ -207,7 +208,7 @@ impl Group {
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
-    /// Returns the part of the phase that is stored on disk. `Standing::Lost` corresponds to `Phase::Quarantined`.
+    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk. `Standing::Lost` means quarantined.
     pub fn standing(&self) -> Standing {
         if self.is_quarantined() {
             Standing::Lost
@@ -234,10 +235,14 @@ impl Group {
     /// That is possible in two cases:
     ///
     /// - A leader has sent a message to the replica.
-    /// - The replica is a witness (a voter without data) and has its barrier. Such a replica asks to join at once.
+    /// - The replica is a witness (a voter without data) and has its barrier. Such a replica asks to join at once, and is a voter as
+    ///   soon as the group has added it.
     ///
-    /// The deletion of such a witness could block the group. Its replacement needs a new barrier, which only a quorum can confirm, and
-    /// that quorum might need the witness itself.
+    /// The deletion of such a witness could block the group:
+    ///
+    /// 1. The group adds the witness, and needs it for a quorum from then on.
+    /// 2. The node deletes the witness, and creates a new one, which needs a new barrier.
+    /// 3. Only a quorum can confirm that barrier, but no quorum exists without the witness.
     pub(crate) fn may_count_as_member(&self) -> bool {
         let has_heard_from_leader = self.lifecycle.leader_reported_index().is_some();
         let is_witness_with_barrier = self.barrier_to_store().is_some();
@@ -251,7 +256,7 @@ impl Group {
         }
     }
 
-    /// The role and the address with which an uncounted or rolled-back replica rejoins automatically.
+    /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
     pub(crate) fn rejoins_as(&self) -> Option<&Member> {
         self.lifecycle.rejoins_as()
     }
@@ -280,7 +285,8 @@ impl Group {
         }
     }
 
-    /// Stops the replica, and marks its whole log as committed so that the export includes all entries. Otherwise:
+    /// Stops the replica, and marks its whole log as committed so that the export includes all entries. An export of only the entries
+    /// that are known to be committed could lose a write:
     ///
     /// 1. A write is acknowledged to its client.
     /// 2. The replicas that hold it crash before they store the commit index.

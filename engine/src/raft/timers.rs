@@ -83,7 +83,7 @@ impl Group {
             }
             self.campaign();
         }
-        // A replica that could not campaign is still a follower. It forgets its leader too, for two reasons:
+        // A campaign clears the leader. A replica that could not campaign must forget its leader too, for two reasons:
         // - The reset of `elapsed` above looks like a message from the leader. The replica would regard that leader as alive, and
         //   refuse to vote for other candidates.
         // - An operator cannot recover a lost quorum on a replica that still names a leader.
@@ -156,8 +156,9 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The failed node's groups should spread over the remaining voters, so the group id rotates the order. With three voters, the
-        // failed node has led every third group, such as 3, 6 and 9. Their rotations are 1, 2 and 3, so the two successors alternate.
+        // The failed node's groups should spread over the remaining voters, so the group id rotates the order. The id is first divided
+        // by the number of possible leaders, because each of them leads every n-th group. For example, one of three voters has led the
+        // groups 3, 6 and 9. Their rotations are 1, 2 and 3, so the two other voters campaign first in turn.
         let possible_leaders = candidates.len() + 1; // including the leader that is down
         let rotation = self.id.0 as usize / possible_leaders;
         let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);

@@ -1,7 +1,10 @@
-//! Passes each input of a shard to its handler.
+//! Passes each input of a shard to its handler. A **shard** is an event loop that runs the replicas of many groups.
 //!
-//! Most inputs wait in the **run queue**, so that the inputs of one replica are handled together. The others are handled at once. A
-//! replica's **core** is its Raft logic, and the **apply stage** is the worker that runs the state machine.
+//! Frequent inputs wait in the **run queue** (`self.queue`) as **steps**, so that the inputs of one replica are handled together. The
+//! other inputs are handled at once.
+//!
+//! `self.turn` is the context of the loop's current iteration. Its field `out` collects the outputs, such as the tasks for the
+//! **apply stage**, the worker that runs the state machine.
 
 use super::effects::AdminResponse;
 use super::replica::Replica;
@@ -90,8 +93,8 @@ impl<P, R> Shard<P, R> {
             ShardInput::Relieve(to, target_permille) => {
                 self.move_group_by_load(to, target_permille);
             }
-            // A node normally requests the leadership of the groups whose preferred leader it is. It must not do so while it hands
-            // its leaderships to other nodes.
+            // Each group has a preferred leader, which normally requests the leadership. A node must suspend those requests while it
+            // hands its leaderships to other nodes.
             ShardInput::GiveWay => self.turn.leadership_requests.is_suspended = true,
             ShardInput::LeadAgain => self.resume_leadership_requests(),
             ShardInput::Compact(group, index) => {
@@ -106,7 +109,7 @@ impl<P, R> Shard<P, R> {
         }
     }
 
-    /// Passes an input to the group's core at once, without the run queue. Does nothing if this shard lacks the group.
+    /// Passes an input to the group's Raft logic at once, without the run queue. Does nothing if this shard lacks the group.
     pub(super) fn step(&mut self, group: GroupId, input: Input) {
         self.with_replica(group, |replica, turn| replica.step(turn, input));
     }
@@ -114,8 +117,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // A node that leads too many groups offers some leaderships to other nodes. It keeps those that it has received without asking,
-        // for example from a node that was shutting down. The ones from `node` may be offered again, because `node` may be restarting.
+        // A node that leads too many groups offers some leaderships to other nodes. A leadership that `node` has handed over unasked,
+        // as at a shutdown, is exempt from those offers. The exemption ends here, because `node` may restart and be able to lead again.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {

@@ -1,4 +1,4 @@
-//! Adds replicas to a shard: those that the log holds at startup, and newly created ones.
+//! Adds replicas to a shard (an event loop that runs many groups): those that the log holds at startup, and newly created ones.
 //!
 //! A replica's **core** is its Raft logic, and its **description** is its metadata in the log.
 
@@ -42,9 +42,9 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A replica whose disk may have lost votes or entries is *quarantined*. It must *rejoin*: leave its group, and join again
-            // with its former role and address. `desired_after_quarantine` returns that join request, and the core then pursues it.
-            // No new request is needed if `rejoins_as` is set, because `insert` has then resumed an interrupted rejoin.
+            // A replica whose disk may have lost votes or entries is *quarantined*. It must *rejoin*: leave its group, and join again.
+            // For such a replica, `desired_after_quarantine` returns its former role and address, which the core then requests.
+            // If `rejoins_as` is set, a rejoin was in progress before the restart, and `insert` has already resumed it.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {

@@ -7,8 +7,8 @@
 //! 2. It calls [`Claim::on_written`] as it writes, and [`Claim::on_finished`] when its file is complete.
 //! 3. It drops the claim, which releases whatever is still claimed.
 //!
-//! The claim for a snapshot file is called a *loan*, because the account can *recall* (revoke) it when space is short. The file must
-//! then be deleted.
+//! A *loan* is a claim that the account can *recall* (revoke) when space is short. Loans are used for snapshot files, and the file of
+//! a recalled loan must be deleted.
 //!
 //! The account's *ledger* holds the volume's free bytes, and one record for each claim. `Account::measure` refreshes the free bytes
 //! from the file system.

@@ -1,4 +1,5 @@
-//! The list of *spares*, which are unused files for later segments, and the names of such files.
+//! The list of *spares*, and their file names. The log is a sequence of files, called *segments*. A spare is an unused file that will
+//! become a segment.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -8,15 +9,16 @@ use crate::segment::SegmentId;
 /// The name of a file while it is being created.
 pub(super) const TMP: &str = "new.tmp";
 
-/// The spare files and index files on disk. Its lock is held during I/O.
+/// The spares and index files that exist on disk. The mutex around this struct stays locked during the I/O on those files.
 pub(super) struct FilePool {
+    /// The file names of the spares.
     pub(super) spares: Vec<String>,
     /// The number in the name of the next new spare.
     pub(super) next_spare: u64,
-    /// The account's count of refused requests for space, as of the last round of background work. An increase means that other work
-    /// needs the space of the optional spares.
+    /// The number of requests for disk space that had been refused on this volume at the last check. A higher number at the next check
+    /// means that space is short, and all spares but one are then deleted.
     pub(super) refusals: u64,
-    /// The segments that have an index file.
+    /// The segments that have an index file, which recovery reads instead of the segment.
     pub(super) indexed: BTreeSet<SegmentId>,
 }
 

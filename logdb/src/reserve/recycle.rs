@@ -1,7 +1,7 @@
-//! The reuse of files whose segments the log no longer needs.
+//! The reuse of the *segments* (files of the log) that are no longer needed.
 //!
-//! Such a segment is *retired*: it waits in a queue until it is *recycled*. Recycling first deletes the segment's index file. It then
-//! deletes the segment's file too, or renames it to a *spare*, which is an unused file for a later segment.
+//! Such a segment is *retired*: it waits in a queue until a background thread *recycles* it. Recycling first deletes the segment's
+//! index file. It then deletes the segment's file too, or renames it to a *spare*, which is an unused file for a later segment.
 
 use std::io;
 
@@ -18,7 +18,7 @@ pub(super) struct RetiredSegment {
     reuse: Reuse,
 }
 
-/// Whether the file of a retired segment may be reused for new batches.
+/// Whether the file of a retired segment may become a spare.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reuse {
     Allowed,

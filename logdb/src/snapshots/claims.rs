@@ -25,8 +25,8 @@ pub(super) struct SpaceClaims {
 }
 
 impl SpaceClaims {
-    /// Creates a separate account for the volume of `disk`. `reserve_bytes` is the *reserve*: the space that received files must leave
-    /// free. The account scales it down on a small volume.
+    /// Creates a separate account for the volume of `disk`. `reserve_bytes` is the account's *reserve*: the space that ordinary work,
+    /// such as receiving a file, must leave free. The account uses a smaller reserve on a small volume.
     pub fn without_store(disk: Arc<dyn Disk>, reserve_bytes: u64) -> Self {
         Self {
             account: Account::new(reserve_bytes, move || disk.volume()),
@@ -50,8 +50,12 @@ impl SpaceClaims {
 
     /// Claims space for a snapshot that this node writes.
     ///
-    /// The engine usually obtains the loan before it starts the snapshot (`grant_loan`). The account holds it as the group's *pending*
-    /// loan, which this method collects (`take_granted_loan`). Without a pending loan, this method requests a new one.
+    /// With a store, a loan is obtained in two steps:
+    ///
+    /// 1. `grant_loan` reserves the space, and records the loan as the group's *pending* loan.
+    /// 2. `take_granted_loan` returns the pending loan, and clears that record.
+    ///
+    /// The engine usually does step 1 before it starts the snapshot. If it has not, this method does both steps.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
             // The file's size is not known in advance, so no bytes are reserved and the claim cannot be refused.
@@ -64,7 +68,7 @@ impl SpaceClaims {
         self.account.measure(); // `grant_loan` relies on the last measurement
         // `Transfer` is the purpose of any file that a peer or an operator needs temporarily.
         let loan = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
-        // `grant_loan` has also made `loan` the pending loan. That record is cleared, or the group's next file would get the same loan.
+        // Step 2 only clears the record here. The group's next file would otherwise get the same loan.
         self.account.take_granted_loan(group);
         Ok(loan)
     }
@@ -73,13 +77,13 @@ impl SpaceClaims {
     /// priority may use more of a nearly full disk.
     pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
-            // The file is no log entry, but must leave the same space free as `Entries`: exactly the reserve (see `without_store`).
+            // The file must leave the reserve free. `Entries`, the priority of ordinary log entries, has exactly that limit.
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
         // The file is temporary, but the store grows permanently by `growth_bytes` when it installs the file. The priority applies only
         // to that growth.
         let priority = if self.account.is_needed_by(group) {
-            Priority::Freeing // the group cannot commit without this node, so the growth may use most of the reserve
+            Priority::Freeing // may use most of the reserve, because the group cannot commit without this node
         } else {
             Priority::Puts // the same limit as for clients' writes
         };

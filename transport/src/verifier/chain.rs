@@ -1,6 +1,7 @@
 //! The checks of a certificate chain, which the verifiers of clients and of servers share.
 //!
-//! A leaf that `webpki` would reject for its form is first *normalised* ([`super::normalised`]). An *anchor* is a trusted CA.
+//! `webpki` rejects a leaf certificate that has X.509 version 1 or `CA:TRUE`. Such a leaf is *normalised*: a corrected copy of it is
+//! verified instead ([`super::normalised`]). An *anchor* is one of the trusted CAs ([`Authorities`]).
 //!
 //! Two checks exist. At least one of them runs, and a chain must pass each one that runs:
 //!

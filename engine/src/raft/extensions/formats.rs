@@ -15,9 +15,11 @@
 //! announced the new format, its commands may be in the log. The group's format therefore never decreases. A node that is downgraded
 //! after that point halts at the first command of the new format.
 //!
-//! A group also records its **founding format**: the format of the nodes that created it. A new release can thus treat new groups
-//! differently. The founding format has no field of its own. It is **packed** into the upper bits of an existing `u32`, where earlier
-//! releases preserve it:
+//! A group also records its **founding format**: the format of the nodes that created it. A release can thus enable a behaviour only
+//! in groups that no older release has created.
+//!
+//! The founding format has no field of its own. It is **packed** into the upper half of a `u32` that holds a format, because earlier
+//! releases preserve that number. Two numbers are packed in this way:
 //!
 //! | Packed number | Lower 16 bits | Upper 16 bits |
 //! |---|---|---|
@@ -183,8 +185,8 @@ impl Group {
         // first. A node with incarnation 0 has none to record.
         let is_incarnation_settled =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
-        // A node that has lost its disk *rejoins*: the group removes it, and adds it again. `rejoins_as` is set meanwhile. The replica
-        // does not announce until it has its final role. A missing announcement thus marks an unfinished rejoin, as in this case:
+        // A node that has lost its disk *rejoins*: the group removes it, and adds it again. `rejoins_as` is set until the replica has
+        // its former role back. The announcement waits until then, so that its absence reveals an unfinished rejoin. For example:
         // 1. A voter loses its disk, and is added again as a learner.
         // 2. The node loses its disk once more, before the promotion.
         // 3. `Group::rejoin_member` finds a learner without an announcement, and concludes that the node should be a voter.
@@ -197,8 +199,8 @@ impl Group {
     ///
     /// A follower repeats the announcement after an election timeout, because the request or its entry may be lost.
     ///
-    /// The leader refuses an announcement that was made for an older membership. Applying a configuration change therefore resets
-    /// `retry_ticks`, so that the follower announces again without that delay.
+    /// The leader refuses an announcement that was made for an older membership. A follower therefore announces again at once when
+    /// the membership changes: the code that applies the change resets `retry_ticks`.
     pub(in crate::raft) fn announce_format(&mut self) {
         if !self.must_announce_format() || self.is_joining() || self.configuration.is_joint() {
             self.format.retry_ticks = 0;

@@ -15,6 +15,8 @@
 //! A replica that has not applied the record yet still accepts a wiped node as the original member. `docs/internals/membership.md`
 //! lists the cases of this known gap.
 //!
+//! This file has the queries about incarnations. The submodules are:
+//!
 //! | Part | Subject |
 //! |---|---|
 //! | `incarnation/record.rs` | The configuration changes that record incarnations |
@@ -68,8 +70,10 @@ impl Group {
             .copied()
     }
 
-    /// Whether this replica's incarnation may vote. An uncounted replica may do so only if the candidate has applied a newer
-    /// configuration than the one that excludes the replica.
+    /// Whether this replica's incarnation may vote for the candidate. Only an uncounted replica is restricted: the candidate must have
+    /// applied a newer configuration than the one that records the other incarnation.
+    ///
+    /// `request.configuration` is the index of the candidate's last applied configuration change.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
         if !self.group_has_other_incarnation() {
             return true;

@@ -1,7 +1,7 @@
 //! The rules that this implementation adds to the Raft paper and thesis.
 //!
 //! The paper describes one group, whose disks never lose a synced write. A node here runs thousands of groups. Their members
-//! change often, and a disk can be wiped, damaged or restored from an earlier copy.
+//! change often, and a disk can be wiped, damaged or restored from an earlier copy. The submodules are:
 //!
 //! | Subject | Module | Rule |
 //! |---|---|---|

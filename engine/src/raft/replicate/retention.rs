@@ -13,8 +13,10 @@ impl Group {
         self.log.release(acknowledged)
     }
 
-    /// Returns the limit for log compaction: some live peer needs the entries after this index, either now or after the snapshot that
-    /// it is receiving. A peer is live if it has responded within one election timeout. The result is `u64::MAX` if there is no limit.
+    /// Returns the highest index up to which the log can be compacted without losing an entry that a live peer needs, or `u64::MAX`
+    /// if no peer sets a limit.
+    ///
+    /// A peer is live if it has responded within one election timeout. A peer that is receiving a snapshot needs the entries after it.
     pub fn needed_by_peers(&self) -> Index {
         let needed = self.live_peers(1).filter_map(Progress::needed);
         needed.min().unwrap_or(Index(u64::MAX))

@@ -1,6 +1,7 @@
 //! Builds and writes a replica's *description*: its metadata in the log, such as its membership.
 //!
-//! The *core* (`self.raft`) is the replica's Raft logic. A *witness* is a voter without a state machine.
+//! The *core* (`self.raft`) is the replica's Raft logic. A *witness* is a voter without a state machine. A *turn* is one iteration
+//! of the event loop that runs the replica.
 
 use bytes::Bytes;
 
@@ -15,17 +16,18 @@ impl<P, R> Replica<P, R> {
         was_witness && !self.is_witness
     }
 
-    /// Returns the metadata that the log must store for this replica.
+    /// Returns the replica's current description.
     pub(in crate::shard) fn description(&self) -> Description {
         Description {
-            standing: self.raft.standing(), // the stored part of the replica's lifecycle phase
+            standing: self.raft.standing(), // whether the replica is a member, is joining, or may have lost data
             is_witness: self.is_witness,
             membership: self.raft.stored_membership(),
         }
     }
 
-    /// Returns the replica's description as the log stores it. It also records two activities that a restart must resume: rejoining
-    /// the group after a loss of data, and exporting the replica's data to a file before its deletion.
+    /// Encodes the description for the log. The encoding also records two activities that a restart must resume:
+    /// - Rejoining the group after a loss of data.
+    /// - Exporting the replica's data to a file before the replica is deleted.
     pub(in crate::shard) fn encoded_description(&self) -> Bytes {
         let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
         let awaits_export = self.raft.membership_after_export().is_some();
@@ -43,7 +45,8 @@ impl<P, R> Replica<P, R> {
         turn.descriptions.insert(self.group, description);
     }
 
-    /// Handles the completion of a description write.
+    /// Handles the completion of a description write. The entries from a membership change on are held back from the state machine
+    /// until the new membership is durable, so they may be released here.
     pub(in crate::shard) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().pending_description_writes -= 1;
         self.release_held_apply_tasks(turn);

@@ -1,7 +1,10 @@
-//! Receives a peer's messages, and installs the snapshots among them:
+//! Installs a leader's snapshot. `on_message`, the entry point of all other peer messages, is here too, because it must filter out
+//! snapshots that come without a file.
+//!
+//! An installation has three steps:
 //!
 //! 1. `on_snapshot_received` passes the snapshot to the **core**, the replica's Raft logic.
-//! 2. If the core accepts it, `on_install` completes the write that resets the log to continue after the snapshot.
+//! 2. If the core accepts it, `on_install` adds the membership to the write that resets the log to continue after the snapshot.
 //! 3. When that write is durable, `restore_state` restores the state machine from the snapshot's file.
 //!
 //! A **witness** is a voter without state. It receives snapshots without their files.
@@ -95,16 +98,16 @@ impl<P, R> Replica<P, R> {
         self.update_witness_flag(); // the snapshot's membership may have changed this replica's role
         self.refuse_reads_as_witness(turn);
         self.supersede_changes(turn, snapshot.index);
-        // The write replaces all of the replica's stored metadata. `encoded_description` therefore has more than `description()` with
-        // its membership: it also keeps the record of a pending rejoin of the group, or of a pending export of the data.
+        // The *description* is the replica's stored metadata, which the write replaces as a whole. Besides the membership, it must
+        // therefore keep any record of a pending rejoin of the group or export of the data. `encoded_description` includes both.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
     }
 
-    /// Ends the membership changes up to an installed snapshot's index. Their callers get their responses now, and the apply tasks
-    /// that were held back for a change are dropped.
+    /// Ends the membership changes in progress (`transitions`) that an installed snapshot covers. Their callers get their responses
+    /// now. The state machine's tasks that were waiting for such a change are dropped.
     fn supersede_changes(&mut self, turn: &mut Turn<P, R>, snapshot_index: Index) {
         let transitions = self.transitions();
         transitions.held_apply_tasks = None;

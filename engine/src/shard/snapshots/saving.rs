@@ -1,10 +1,10 @@
-//! Starts a **save**, which makes a replica's state durable. It is either a **snapshot**, which writes a file, or a **flush** of a state
-//! machine that persists its own state. A replica runs one save at a time.
+//! Starts a **save**, which makes a replica's state durable. A replica runs one save at a time. The two kinds are:
 //!
-//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//! - A **snapshot** writes the state to a file.
+//! - A **flush** makes a state machine that has its own storage write its state to disk.
 //!
-//! A snapshot must have the membership as of its last entry. The replica's Raft logic (the **core**) can apply a membership change before
-//! the state machine has reached that entry, and no save starts in between.
+//! A save is a task for the **apply stage**, the worker that runs the state machine. It covers all entries that were submitted to
+//! that worker before it. `log.applying()` is the index of the last such entry.
 
 use crate::raft::effects::Snapshot;
 use crate::shard::replica::Replica;
@@ -14,8 +14,10 @@ use crate::snapshot::SnapshotTask;
 use crate::types::{GroupId, Index};
 
 impl<P, R> Replica<P, R> {
-    /// Returns the index up to which the state can be saved now. Returns `None` while a save is running or paused, the replica
-    /// has no state, or a membership change is pending.
+    /// Returns the index up to which the state can be saved now. Returns `None` in these cases:
+    /// - A save is running, or saves are paused after a failure.
+    /// - The replica has no state, because it is a witness (a voter without data) or waits for a snapshot.
+    /// - A membership change is in progress.
     pub(super) fn savable_index(&self, turn: &Turn<P, R>) -> Option<Index> {
         let can_start = !self.snapshots.is_save_running && !self.snapshots.is_paused(turn.ticks);
         let has_state = !self.is_witness && !self.awaits_state();
@@ -23,7 +25,10 @@ impl<P, R> Replica<P, R> {
         (can_start && has_state && has_current_membership).then(|| self.raft.log().applying())
     }
 
-    /// Whether the core and the state machine have reached the same membership.
+    /// Whether the replica's Raft logic and the apply stage have reached the same membership.
+    ///
+    /// The Raft logic adopts a new membership before the entry of that change is submitted to the apply stage. No save may start in
+    /// between, because a snapshot must have the membership as of its last entry.
     pub(in crate::shard) fn has_applied_current_membership(&self) -> bool {
         // `transitions` tracks the membership changes in progress, and the apply tasks that are held back for such a change.
         !self.has_transition(|transitions| {
@@ -117,7 +122,8 @@ impl<P, R> Replica<P, R> {
         snapshots.is_save_running = true;
         snapshots.was_last_save_flush = true;
         snapshots.keep_files_from = keep_files_from;
-        // Clear a peer's request that is already satisfied. Otherwise, dropping `newest` below would trigger a needless new snapshot.
+        // `min_index_for_peer` is the index that a snapshot must reach for a waiting peer, or zero. It is cleared if the newest snapshot
+        // reaches it. Otherwise, dropping `newest` below would trigger a needless new snapshot.
         if snapshots.min_index_for_peer <= snapshots.index() {
             snapshots.min_index_for_peer = Index::ZERO;
         }
@@ -130,7 +136,10 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Returns the lowest index at which a snapshot is useful. A snapshot is useful only if the log has all entries after it, so the
-    /// result is the last compacted index. If a `shorten_log` request is pending, the result is the index up to which it will compact.
+    /// result is normally the last compacted index.
+    ///
+    /// A pending request to shorten the log (`requested_log_length`) raises the result to the index up to which it will compact. For
+    /// example, keeping 10 of 100 entries gives 90, or less if a peer still needs earlier entries.
     pub(super) fn oldest_useful_snapshot_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
         // Without a request, `requested_end` is zero and has no effect.

@@ -1,6 +1,7 @@
 //! The handling of corrupt ("damaged") snapshot files.
 //!
-//! Such a file is *set aside*: it is removed from the list of readable files, renamed, and kept for diagnosis.
+//! [`Files`] keeps a list of the readable snapshot files. A corrupt file is *set aside*: it is removed from that list, renamed, and
+//! kept for diagnosis.
 
 use multiraft_engine::types::{GroupId, Index};
 
@@ -8,7 +9,9 @@ use super::Files;
 use crate::snapshots::names::Name;
 
 impl Files {
-    /// Unlists and renames a listed file that has turned out to be corrupt.
+    /// Sets aside a listed file that has turned out to be corrupt. `what` describes the damage.
+    ///
+    /// `file_id` identifies the corrupt file. The call does nothing if another file with the same name has replaced it.
     pub(super) fn set_aside(&self, group: GroupId, index: Index, file_id: u64, what: &'static str) {
         let _names = self.lock_names(group);
         if self.unlist(group, index, file_id) {

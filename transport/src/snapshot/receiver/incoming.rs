@@ -1,6 +1,13 @@
 //! The receiver's state machine for one connection. It turns each frame from the sender into a reply and a next step for the caller.
 //!
-//! An *offer* describes a snapshot's file. While the file arrives, it occupies a *slot* in the table of the [`Receiver`].
+//! A transfer has three steps:
+//!
+//! 1. The sender describes a snapshot's file in an `Offer`. The reply is `Resume` with the offset to start from, or `Refuse`.
+//! 2. The sender sends the file in `Chunk` frames, and gets an `Ack` for each.
+//! 3. The receiver verifies the complete file, makes it durable, and replies `Done`.
+//!
+//! While the file arrives, it occupies a *slot* in the table of the [`Receiver`], which all connections share. The slot outlives its
+//! connection, so that a later connection can take it over and resume the transfer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,10 @@
-//! The conditions under which a replica with **rivals**, which are peers with another history of the group, stops leading or serving.
+//! Decides whether a replica stops leading or serving when its log contradicts the logs of some peers.
 //!
-//! A node's **incarnation** is the random id of its data directory. A group's **founders** are its initial members.
+//! A group that is bootstrapped twice, or restored from old disks, can have two contradictory logs: two **histories**. A peer with
+//! the other history is a **rival**. `Conflict::rivals` holds a replica's rivals, each with the membership that it has reported.
+//!
+//! A node's **incarnation** is the random id of its data directory, and changes when the disk is wiped. A membership records the
+//! incarnation of each member.
 
 use super::Conflict;
 use crate::raft::Group;
@@ -11,10 +15,13 @@ use crate::types::{Index, NodeId};
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
 impl Conflict {
-    /// Returns the membership of the other history, if a quorum of that membership's voters has reported it.
+    /// Returns a membership that enough rivals have reported to form a quorum of it. For example, the rivals B and C both report a
+    /// membership with the voters A, B and C.
     ///
-    /// A membership's `index` is the log index of its last change. A membership at index zero does not count: it is either empty,
-    /// because the rival has reported none, or an initial membership that no committed change has confirmed.
+    /// A membership's `index` is the log index of its last change. Index zero does not count, because it means one of two things:
+    ///
+    /// - The rival has reported no membership.
+    /// - The membership is an initial one, which no committed change has confirmed.
     pub(super) fn membership_of_rival_quorum(&self) -> Option<&Membership> {
         let mut memberships = self.rivals.values().map(|rival| &rival.membership);
         memberships.find(|reported| {
@@ -47,13 +54,13 @@ impl Group {
                 || self.yields_to_other_history())
     }
 
-    /// Whether the other history takes precedence, so that this replica must not lead. Without this rule:
+    /// Whether the other history takes precedence, so that this replica must not lead. Without this rule, both could accept writes:
     ///
     /// 1. Node A creates a group alone. B and C join, and the group records the incarnations of all three.
     /// 2. A is wiped and bootstrapped again, or restored from a copy of its disk that was made before the joins.
-    /// 3. A's membership lists only A again, so A leads alone. Both histories have a quorum, and accept writes.
+    /// 3. A's membership lists only A again, so A leads alone. B and C are a quorum too, and elect their own leader.
     ///
-    /// The other history takes precedence in three cases:
+    /// The other history takes precedence in each of three cases, which are named as in the code:
     ///
     /// - `rival_quorum_lists_this_node`: A quorum of the other history lists this node as a member.
     /// - `rival_joined_later`: This replica's state dates from before a rival joined the group, as A's state does in step 3.
@@ -63,10 +70,13 @@ impl Group {
             return false;
         };
         let own = &*self.membership;
-        // `a.founders_differ_from(b)` compares the founders of `a` with the present members of `b`. Unknown founders give false.
+        // A membership also remembers the group's initial members (its founders). This call compares them with the present members
+        // of the same membership. The result is false if the initial members are unknown.
         let has_changed_members = own.founders_differ_from(own);
-        // A rival's record of this node's incarnation proves that the two nodes were once in the same group. This replica has missed
-        // the rival's join if it has no record of the rival, and its members are still the founders.
+        // This replica's state dates from before the rival's join if all of these hold:
+        // - The rival has recorded an incarnation of this node, so the two nodes were once in the same group.
+        // - This replica has recorded no incarnation of the rival.
+        // - This replica still has the initial members.
         let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
             let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
             let this_node_knows_rival = own.incarnations.contains_key(rival_node);

@@ -1,7 +1,10 @@
-//! The summary of its own log that a replica sends to its peers.
+//! Builds the messages in which a replica describes its log to a peer.
 //!
-//! A summary travels in a **report**, together with the sender's membership. A **removal notice** is a report whose membership shows
-//! that the receiver is not a member.
+//! A group that was bootstrapped twice, or restored from old disks, can have logs that contradict each other. Replicas detect that by
+//! comparing short **summaries** of their logs. A summary travels in a **report**, together with the sender's membership.
+//!
+//! A node's **incarnation** is the random id of its data directory, and changes when the disk is wiped. A membership records the
+//! incarnation of each member.
 
 use std::sync::Arc;
 
@@ -12,7 +15,9 @@ use crate::raft::{Group, Role};
 use crate::types::Index;
 
 impl Group {
-    /// Responds to a `HistoryRequest`. If the requester's incarnation is not a member, it gets the summary in a removal notice.
+    /// Responds to a peer's request for the summary (`HistoryRequest`). `nonce` is the request's id, which the response repeats.
+    ///
+    /// If the membership lacks the requester, or records another incarnation of it, the report is sent as a `RemovalNotice`.
     ///
     /// A leader adds its match index for the requester (`acknowledged`). A requester with a shorter log then knows that its disk was
     /// *rolled back*, that is, replaced by an earlier copy.
@@ -36,7 +41,8 @@ impl Group {
         }
     }
 
-    /// Returns the summary of this replica's history.
+    /// Returns the summary of this replica's log. Its `lineage` lists the random numbers that leaders have drawn for their terms.
+    /// Two logs contradict each other if they have different numbers for one term.
     pub(in crate::raft) fn history_summary(&self) -> HistorySummary {
         let commit = self.log.commit();
         HistorySummary {
@@ -51,8 +57,8 @@ impl Group {
     pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
         let mut membership = self.shared_membership();
         if self.is_joining() {
-            // A joining replica has only the membership that it was created with, which may be outdated. It reports all members as
-            // learners without incarnations, so that no peer concludes from the report that it was removed.
+            // A replica that is still joining its group has only the membership that it was created with, which may be outdated. It
+            // reports all members as learners without incarnations. No peer can then mistake the report for proof of its own removal.
             let mut members = membership.members.clone();
             for member in members.values_mut() {
                 member.role = MemberRole::Learner;

@@ -1,6 +1,8 @@
 //! The start of a quiescence, in which an idle group stops its heartbeats and its election timers.
 //!
-//! The leader decides when its heartbeats are due, and sends `Quiesce`. A follower quiesces too, or responds and so wakes the leader.
+//! 1. Whenever its heartbeats are due, the leader checks whether the group is idle (`maybe_quiesce`).
+//! 2. If so, the leader sends `Quiesce` instead of the heartbeats. The message names a period in ticks (the setting `rest_ticks`).
+//! 3. A follower quiesces too, without a response (`on_quiesce`). A follower that cannot quiesce responds, which wakes the leader.
 
 use crate::raft::progress::{Progress, ProgressState};
 use crate::raft::read_index::ReadMode;
@@ -39,6 +41,7 @@ impl Group {
     /// Whether this leader may quiesce. It must have no pending work, a quorum must be up to date, and each peer must allow it.
     ///
     /// A peer is *up to date* if it is reachable, has the whole log, and has responded to a heartbeat sent after the group's last activity.
+    /// Each peer is in one of three states:
     ///
     /// | The peer's state | Meaning | The peer allows quiescence |
     /// |---|---|---|
@@ -69,7 +72,7 @@ impl Group {
         };
         // The group may quiesce without a disconnected peer under two conditions:
         // - The leader has first sent heartbeats for an election timeout, because the peer may be up and have missed only one message.
-        // - The peer may lead. Only such a peer sends a pre-vote when it returns, and that pre-vote is needed to wake the group.
+        // - The peer may lead. Such a peer sends a pre-vote when it returns, which wakes the group. Any other peer sends none.
         let has_waited_for_peers = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let may_stay_absent = |id, peer: &Progress| {
             has_waited_for_peers && peer.is_disconnected() && self.configuration.may_lead(id)
@@ -98,8 +101,8 @@ impl Group {
     /// A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
         // The follower stays awake if the sender is a new leader to it, or was reported down. That prevents this sequence:
-        // 1. The leader's node dies.
-        // 2. `PeerDown` overtakes its last `Quiesce`.
+        // 1. The leader sends `Quiesce`, and its node dies.
+        // 2. The transport's report of the broken connection (`PeerDown`) reaches the follower before that `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
         let is_leader_unconfirmed = self.leader != Some(from) || self.election.is_leader_down;
         // The leader's log ended at `commit` when it quiesced. If this log is longer, newer entries have overtaken the `Quiesce`.
@@ -112,7 +115,7 @@ impl Group {
         // The follower commits only as far as its log is known to match the leader's.
         let commit_limit = self.heartbeat_commit_limit();
         self.log.commit_to(commit.min(commit_limit));
-        // A replica that has halted at an entry that it cannot apply requests no snapshot, even if it needs one.
+        // A replica is halted if its state machine cannot apply the next entry. It then requests no snapshot, even if it needs one.
         let wants_snapshot = self.log.needs_snapshot() && !self.log.is_halted();
         let may_lack_committed_entries = commit > commit_limit;
         // In the first three cases, the follower stays awake, and its response wakes the leader.
