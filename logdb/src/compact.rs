@@ -2,8 +2,11 @@
 //!
 //! The log of all groups is a sequence of *segment* files. It is written in *batches*, each with a header and a sequence number.
 //! A record is *live* until a later one supersedes it: a truncation, a log compaction, a group's removal or a newer hard state.
-//! A segment is *dead* when it has no live record. Each batch header names the oldest segment that is still needed, and thereby
-//! declares all older segments unneeded. A segment is *freed*, which means that its file is reused or deleted, only after that.
+//! A segment is *dead* when it has no live record.
+//!
+//! Each batch header names the oldest segment that is still needed, and thereby declares all older segments unneeded. A dead segment
+//! is *freed* (its file is reused or deleted) only after two durable headers have declared it unneeded. One header is not enough,
+//! because recovery may discard the newest batch as torn.
 //!
 //! The *compactor* does this garbage collection. Its work is distinct from Raft's *log compaction*, by which one group discards its old
 //! entries. The log's background thread runs it in *turns*, which are steps of bounded size. Each turn does the following:
@@ -37,7 +40,9 @@ pub(crate) struct Compactor {
     shared: Arc<Shared>,
     /// The position at which the next turn continues the search for live records.
     cursor: Cursor,
+    /// A victim with unreadable blocks of entries. It is not searched again until its live bytes decrease.
     unreadable_victim: Option<UnreadableVictim>,
+    /// The progress of a pass that rewrites each segment once. It keeps a log that stays too large from being rewritten for ever.
     round: Round,
     /// The sequence number of the batch with the most recently moved records.
     last_move_sequence: u64,
@@ -74,6 +79,7 @@ impl Compactor {
             state.is_compaction_due = false;
         }
         self.free_dead_segments();
+        // The plan lists the live records that this turn moves. It is `None` if no segment is to be rewritten.
         let plan = {
             let state = shared.state.lock();
             let victim_last_batch = self.select_victim(&state);

@@ -14,9 +14,9 @@
 //!   3. the log acknowledges data that is not on disk.
 //! - The observer is notified of a batch only after its sync.
 //!
-//! Recovery cannot tell a corrupt last batch from a torn write, and discards it. Once batch n + 1 exists, its header *proves* that
-//! batch n was durable, so recovery reports a corruption in batch n as an error. The log's *tail is unproven* while its last batch has
-//! data. An idle log therefore ends with an empty batch, which has nothing to lose.
+//! Recovery cannot tell a corrupt last batch from a torn write, and silently discards that batch. Once batch n + 1 exists, its header
+//! *proves* that batch n was durable, so recovery reports a corruption in batch n as an error. While the last batch has data, no header
+//! proves it (`is_tail_unproven`). An idle log therefore appends an empty batch, which gives that proof and has nothing to lose itself.
 
 use std::io;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ use crate::zeroing::Zeroing;
 
 /// The maximum bytes written between two checks of the free space. Each check also triggers compaction, which frees old segments.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
-/// The observer may handle a notification inline, on the writer's thread, if the batch has at most this size and no other one waits.
+/// The observer may do brief work on the writer's thread after a batch of at most this size, provided that no other batch waits.
 const MAX_INLINE_BATCH_BYTES: u64 = 32 << 10;
 /// From this size on, the time to write a batch depends more on its bytes than on its sync.
 const LARGE_BATCH_BYTES: u64 = 256 << 10;
@@ -86,12 +86,12 @@ pub struct Writer {
     shared: Arc<Shared>,
     /// The bytes that remain to be written until the next check of the free space.
     bytes_until_check: u64,
-    /// The contents of the active segment's index file so far. That file lists the segment's items, so that a restart need not scan
-    /// the segment. The value is `None` if recovery did not build one, because an operator has repaired the log.
+    /// The contents of the active segment's index file so far. That file lists the changes that the segment holds, so that a restart
+    /// need not scan the segment. The value is `None` if recovery did not build one, because an operator has repaired the log.
     index_file: Option<IndexFile>,
     /// Writes zeroes ahead of the log's end, which makes small batches faster.
     zeroing: Zeroing,
-    /// The last batch's vectors, for reuse. They go back to the state when the next batch is taken, which saves locking it once more.
+    /// The last batch's vectors, for reuse. They go back to the state when the next batch is taken, because the lock is held then anyway.
     spare_vectors: SpareVectors,
 }
 
@@ -251,7 +251,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Records that a batch is durable, and notifies its waiters. `oldest` is the oldest needed segment according to its header.
+    /// Records that a batch is durable, and notifies its waiters. `oldest` is the oldest needed segment according to the batch's header,
+    /// and `bytes` is the batch's size on disk.
     fn on_batch_durable(
         &self,
         batch: &PendingBatch,

@@ -6,7 +6,7 @@
 //! The table below lists the newer messages, and [`Rpc`] documents the purpose of each. It uses these terms:
 //!
 //! - A *history* is a summary of a replica's log. Replicas compare their histories to check that their logs have the same origin.
-//! - A *barrier* is the group's commit index, which a joining replica needs before it may vote.
+//! - A *barrier* is the group's commit index, as a joining replica requests it. That replica votes only for candidates that reach it.
 //! - A *nonce* is a random number in a request. The response repeats it, so that the requester can recognise that response.
 //! - A *report* is the sender's membership, its applied index, and optionally its history. The history travels as an
 //!   [optional field](super::notes) of the membership, which an earlier release skips.
@@ -14,12 +14,12 @@
 //! | `Rpc` | Sent as this `Message` | What a node of an earlier release does with it |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
-//! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | Only such a node sends it, after a `HistoryRequest`. |
+//! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | It sends this in response to a `HistoryRequest`. |
 //! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with a report | It ignores a report that lists it as a member. |
-//! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | A leader confirms the read with a quorum. |
+//! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | As a leader, it treats this as a read. |
 //! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It sends this in response to a `BarrierRequest`. |
 //! | `WakeUp`, `MembershipRequest` | `AmIMember` | It restarts the timers of an idle group, and responds only to a non-member. |
-//! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | A follower ignores it. |
+//! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | As a follower, it ignores this. |
 //! | `Join` of a node that still waits for its `BarrierResponse` | `Join` in term 0 | It ignores the term. |
 //! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
 //!
@@ -235,9 +235,8 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // The highest possible index ensures a response. `configuration` is normally the index of the candidate's last applied
-        // configuration change. If that index is not above the receiver's own, an earlier release ignores a candidate whose incarnation
-        // differs from the recorded one.
+        // `configuration` is normally the index of the candidate's last applied configuration change. An earlier release responds to a
+        // candidate with a wiped disk (a new incarnation) only if this index is above its own. The highest index thus ensures a response.
         configuration: Index(u64::MAX),
     })
 }
@@ -316,7 +315,7 @@ impl Message {
 }
 
 impl Envelope {
-    /// Returns a response to this message, for a node that has no running replica of the group.
+    /// Builds a response to this message. A node uses this if it has no running replica of the group that could respond.
     pub(crate) fn reply(&self, rpc: Rpc, term: Term) -> Self {
         let (message, term) = encode(rpc, term, None);
         Self {

@@ -88,8 +88,8 @@ impl<P, R> Shard<P, R> {
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
         };
-        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has applied nothing. The last three
-        // fields of `loaded` describe its snapshots, and it has none.
+        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has applied nothing. It also has no
+        // snapshot (`newest`), so neither its state (`recovered`) nor its membership (`is_renewed`) comes from one.
         let loaded = Loaded {
             description,
             applied: Index::ZERO,

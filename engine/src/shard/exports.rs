@@ -3,7 +3,8 @@
 //! Saving the replica's state to a file is an **export**. The shard (the event loop that runs the replica) only lists the group in
 //! `pending_exports`. The server polls that set, writes the file, and then calls [`Shard::discard_exported`].
 //!
-//! The replica stops serving while it waits for its export. An export is needed in three cases:
+//! The replica stops serving while it waits for its export. A `Withdrawal` names the reason why a replica with intact data does not
+//! serve, and `Withdrawal::Kept` means "kept for an export". An export is needed in three cases:
 //!
 //! 1. The group has removed the replica, and there is no proof that a quorum has all its data. The replica applies its whole log,
 //!    is exported, and is deleted.
@@ -68,12 +69,11 @@ impl<P, R> Replica<P, R> {
         turn: &mut Turn<P, R>,
         reported_membership: Membership,
     ) {
-        // A `Withdrawal` is the reason why a replica with intact data does not serve. `Kept` means "kept for an export".
         tracing::warn!(group = %self.group, "{}", Withdrawal::Kept.cause());
         self.raft.become_exporting(reported_membership);
         self.fail_requests_before_export(turn);
-        // An exporting replica applies its uncommitted entries too. `write_description` records in the replica's stored metadata that
-        // it is exporting, and the entries must wait until that write is durable. Otherwise:
+        // An exporting replica applies its uncommitted entries too. It may do so only once its stored metadata durably says that it is
+        // exporting. `write_description` starts that write, and the apply tasks are held back until it completes. Otherwise:
         // 1. The replica applies those entries, and the node restarts before the export.
         // 2. The replica reports those entries as committed.
         // 3. Its group finds a false conflict, or adopts the false commit index.
@@ -93,8 +93,8 @@ impl<P, R> Replica<P, R> {
     pub(super) fn fail_requests_before_export(&mut self, turn: &mut Turn<P, R>) {
         self.fail_requests(turn, &ReadError::Stateless(self.group));
         // Proposals that are already in the log wait for their results in the group's `ApplyState`. `Attach` replaces that state with an
-        // empty one, which fails them. A replica that is moving to another shard has no `ApplyState`, and repeats this call when it
-        // gets that state back.
+        // empty one, which fails those proposals. A replica that is moving to another shard has no `ApplyState`, and repeats this call
+        // when it gets that state back.
         if !self.is_moving() {
             let task = ApplyTask::Attach(self.group, ApplyState::default());
             turn.out.apply.push(task);
@@ -142,7 +142,7 @@ impl<P, R> Replica<P, R> {
     /// - Any other replica must leave in the normal way. The result is false.
     pub(super) fn try_leave_by_export(&mut self, turn: &mut Turn<P, R>) -> bool {
         if self.phase() != Phase::Exporting {
-            // A rival alone is not enough: the conflict must also have stopped the replica.
+            // A replica with a rival keeps serving while its own history has a leader. Only a stopped replica leaves by an export.
             let rival_membership = self
                 .raft
                 .rival_membership()
@@ -157,7 +157,11 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Acts on a conflict, on the end of a conflict, or on a `Leave` call that waits for an export. It does nothing for a healthy replica.
+    /// Runs whenever the shard collects the replica's output, and does nothing for a healthy replica. Its three branches handle:
+    ///
+    /// - A `Leave` call that waits for an export.
+    /// - A conflict that stops the replica.
+    /// - The end of a conflict.
     pub(super) fn handle_conflict_or_waiting_leave(&mut self, turn: &mut Turn<P, R>) {
         if let Some(reported_membership) = self.raft.membership_after_export() {
             // The replica awaits its export and deletion. If the application supports no exports, a waiting `Leave` call deletes it.
@@ -180,7 +184,7 @@ impl<P, R> Replica<P, R> {
     /// Stops serving because of a conflict. If the replica has no client data and the node is configured to rejoin automatically,
     /// the node also deletes the replica. A new, empty replica then joins the rival's copy of the group.
     fn on_conflict(&mut self, turn: &mut Turn<P, R>) {
-        // If this node's wiped disk has caused the conflict, the operator is told about the disk instead of the conflict.
+        // If this node's wiped disk has caused the conflict, the operator is told about the disk (`Uncounted`) instead of the conflict.
         let reason = if self.raft.rivals_show_disk_was_wiped() {
             Withdrawal::Uncounted
         } else {

@@ -1,5 +1,9 @@
 //! The extent of one corrupt region: the bytes that it covers, and the batches or blocks of entries that are lost with them.
 //!
+//! The log is a sequence of *segment* files, which hold *batches*. A batch has a header, *items* that describe its changes to groups, and
+//! *blocks* of entries. A `Walk` reads all batches in order to prepare an operator's *repair*, and calls `determine_loss` where it cannot
+//! read one.
+//!
 //! Batches have consecutive sequence numbers, and a valid header always marks the start of a batch. The next valid header therefore shows
 //! both where the region ends and how many batches it held.
 
@@ -36,8 +40,8 @@ impl Walk<'_> {
             header,
         }) = next_header
         else {
-            // All remaining batches up to `durable_through` are lost. No header follows that could show that they were durable, so
-            // `durable_through` comes from an earlier repair.
+            // No valid header follows. The lost batches are those after `last_sequence`, the last one that the walk has passed, up to
+            // `durable_through`, the last one that is known to have been durable. Here, only an earlier repair can have recorded that.
             let first_sequence = self.last_sequence.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
@@ -46,7 +50,7 @@ impl Walk<'_> {
             };
             return Ok(Some((loss, length)));
         };
-        // `first_sequence` is the batch that should start at `offset`. At the start of the log, the header's own batch stands in for it.
+        // `first_sequence` is the batch that should start at `offset`. At the start of the log it is unknown, and the header's is used.
         let first_sequence = self.last_sequence.map_or(header.sequence, |last| last + 1);
         let is_in_sequence = header.sequence == first_sequence;
         // The result if all bytes up to offset `end` are lost, and with them the batches `first_sequence..next_sequence`.
@@ -87,16 +91,16 @@ impl Walk<'_> {
             return Ok(Some((Loss::Blocks { offsets }, batch_end)));
         }
         // The next valid header is in a later segment. If the last batch so far is 10, the cases are:
-        // - The next segment starts with batch 11: nothing is missing.
-        // - The next segment starts with batch 13: batches 11 and 12 can only have been in the rest of this segment.
-        // - The next segment has a corrupt start: any missing batches are attributed to that later region.
+        // 1. The next segment starts with batch 11: nothing is missing.
+        // 2. The next segment starts with batch 13: batches 11 and 12 can only have been in the rest of this segment.
+        // 3. The next segment has a corrupt start: any missing batches are attributed to that later region.
         let header_starts_next_segment = header_segment == segment.next() && header_offset == 0;
         let were_missing_batches_here = header_starts_next_segment && !is_in_sequence;
         if offset > 0 && !were_missing_batches_here {
             return Ok(None); // the segment ends normally
         }
-        // The rest of this segment is lost. At offset 0, this holds in all three cases, because the segment has no readable batch.
-        // In the first and the third case, the hole's range of batches is empty.
+        // The rest of this segment is lost. Either case 2 applies, or `offset` is 0, so that the segment has no readable batch at all.
+        // In cases 1 and 3, the range of lost batches is empty.
         let next_sequence = if header_starts_next_segment {
             header.sequence
         } else {

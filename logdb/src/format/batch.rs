@@ -1,7 +1,12 @@
 //! The decoding and verification of a whole batch.
 //!
-//! The header is verified first, then the *items* (the changes to groups), and then the *bodies* (the stored blocks of entries). The first
-//! of these steps that fails yields a [`Damage`].
+//! A *batch* is one write to a segment file of the log. Its layout is: header, bodies, items, padding. An *item* describes one change of
+//! a group. An item with entries has a *block* of them, and a *body* is the stored, possibly compressed, form of that block.
+//!
+//! The header is verified first, then the items, and then the bodies. The first of these steps that fails yields a [`Damage`].
+//!
+//! A `Generation` (the log's random id and the segment's id) seeds the checksums of the header and the items. A batch that is left over
+//! from an earlier use of the same file therefore never verifies.
 
 use bytes::Bytes;
 use multiraft_engine::types::GroupId;
@@ -30,7 +35,7 @@ pub(crate) struct Batch {
     pub(crate) items: Bytes,
 }
 
-/// The reason why some bytes are not a valid batch of this generation.
+/// The reason why some bytes are not a valid batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Damage {
     /// A human-readable description.
@@ -52,7 +57,7 @@ impl Damage {
 }
 
 impl Batch {
-    /// Decodes the batch at the start of `bytes`, and verifies its two checksums and that of every block.
+    /// Decodes the batch at the start of `bytes`, and verifies the checksums of its header, its items and every block.
     pub(crate) fn decode(bytes: &Bytes, generation: Generation) -> Result<Self, Damage> {
         Self::decode_without(bytes, generation, &[])
     }
@@ -72,6 +77,7 @@ impl Batch {
         let items = content.get(HEADER_BYTES + header.bodies_bytes as usize..);
         let items = items.ok_or(Damage::new("items malformed"))?;
         let records = decode_records(items, &header);
+        // The batch checksum is at offset 8 of the header. It covers the rest of the header, and the items.
         let stored_crc = content.get(8..).and_then(|rest| Fields(rest).u32());
         if stored_crc != Some(batch_crc(content, items, generation)) {
             return Err(Damage {
@@ -138,7 +144,7 @@ fn is_body_intact(record: &Record, batch: &Bytes) -> bool {
     let start = record.offset as usize;
     let body = batch.slice(start..start + item.bytes as usize);
     pack::unpack(body, item.uncompressed_bytes).is_ok_and(|block| {
-        // The block yields every field of its item, except for the length on disk.
+        // The item is rebuilt from the block, and compared. Only its length on disk (`bytes`) cannot be derived from the block.
         let found = BlockItem {
             bytes: item.bytes,
             ..BlockItem::of(&block)

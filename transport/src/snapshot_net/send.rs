@@ -1,11 +1,13 @@
 //! Sends one snapshot file to a peer, and reconnects until that transfer has ended.
 //!
 //! Each connection begins with an *offer*, which describes the file. The peer responds with the offset at which to resume, and the
-//! file follows in chunks. `run` is the entry point. It does the network and disk I/O, and uses three types of other modules:
+//! file follows in chunks. `run` is the entry point. It does the network and disk I/O, and uses these types from other modules:
 //!
 //! - [`SendingSnapshot`] is the protocol's state machine, called the *sender* here.
-//! - `SnapshotSending` is an event of a transfer: its start or its outcome. The events go to the engine's callback, the *observer*.
+//! - `SnapshotSending`, despite the similar name, is an event of a transfer: its start or its outcome.
 //! - [`Travelling`] is the id of a transfer: its group, its peer and the snapshot's index.
+//!
+//! The *observer* is the engine's callback. It is notified of these events, and of the state of each connection.
 
 use std::sync::Arc;
 
@@ -74,7 +76,7 @@ impl Drop for ConnectionGuard<'_> {
     }
 }
 
-/// Runs a transfer to its end. The job's reporter notifies the observer of the outcome when it is dropped.
+/// Runs a transfer to its end. The job's reporter keeps the outcome, and passes it to the observer when the reporter is dropped.
 pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
     let Job {
         envelope,
@@ -104,7 +106,7 @@ pub async fn run(shared: Arc<Shared>, rate: Arc<Mutex<RateLimit>>, job: Job) {
 
 /// Opens the snapshot's file, and creates the state machine that sends it. On failure, returns the outcome to report.
 ///
-/// The stall timeout limits the time for opening the file, because the disk may hang.
+/// The disk may hang, so opening the file is limited to `stall_timeout`, the longest time that a transfer may go without progress.
 async fn create_sender(
     shared: &Arc<Shared>,
     envelope: Envelope,
@@ -162,7 +164,7 @@ impl Transfer {
                     self.sender.lock().disconnected();
                     match result {
                         Ok(()) => return,
-                        Err(Error::Busy) => {} // the peer receives too many snapshots: a retry, but no failure
+                        Err(Error::Busy) => {} // the peer is receiving too many snapshots: retry without counting a failure
                         Err(error) => self.on_failure(address, &error),
                     }
                 }

@@ -101,7 +101,8 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Whether the snapshot is below the state machine's size limit for small ones. A file that cannot be opened counts as large.
+    /// Whether the work is for a small group: one whose snapshot is below the state machine's `small_snapshot_bytes`. A restore uses the
+    /// size of its file, and counts as large if that file cannot be opened.
     fn is_small(&self, work: &SnapshotWork) -> bool {
         let machine = &self.parts.machine;
         let file_bytes = |group, index| {

@@ -3,7 +3,8 @@
 //! The transport may delay such a message by some milliseconds, so that several share a network frame and an fsync.
 //!
 //! A leader of three voters needs only one follower for a quorum. That is the **needed** follower, and the other one is **spare**.
-//! The leader delays only its messages to the spare follower. A follower may delay its acknowledgement of committed entries.
+//! The leader delays only its messages to the spare follower. A follower may also delay the acknowledgement of entries that are
+//! already committed.
 //!
 //! The leader chooses the needed follower by two rules:
 //!

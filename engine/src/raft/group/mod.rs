@@ -1,11 +1,13 @@
 //! The methods of [`Group`](super::Group) that belong to no single rule of Raft.
 //!
-//! | Part | Subject |
+//! The submodules are:
+//!
+//! | File | Subject |
 //! |---|---|
-//! | `restore.rs` | The start from the stored state |
+//! | `restore.rs` | The creation of a replica from its stored state |
 //! | `step_down.rs` | The return to the role of a follower |
 //! | `send.rs` | The queues for outgoing messages |
-//! | `accessors.rs` | The values that the caller sets and reads |
+//! | `accessors.rs` | The getters and setters for the code that drives the replica |
 
 mod accessors;
 mod restore;

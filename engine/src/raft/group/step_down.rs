@@ -19,23 +19,24 @@ impl Group {
         let was_follower = matches!(self.role, Role::Follower);
         self.role = Role::Follower;
         self.set_leader(leader);
-        // A candidate's newer term alone does not reset a follower's timer. Only a granted vote does (Raft Figure 2). Otherwise:
-        // 1. In a group of two, the member with the shorter log has the shorter timeout.
-        // 2. It is refused, and campaigns again in a newer term.
-        // 3. Each new term resets the timer of the member with the longer log, so no leader is ever elected.
+        // A follower that learns a newer term from a candidate resets its timer only if it grants its vote (Raft Figure 2). Otherwise:
+        // 1. In a group of two, A has a shorter log and a shorter timeout than B.
+        // 2. B refuses its vote, and A campaigns again in a newer term.
+        // 3. Each new term resets the timer of B, so B never campaigns and no leader is ever elected.
         if !was_follower || leader.is_some() {
             self.reset_election_timer();
         }
     }
 
-    /// Cleans up before a leader steps down: wakes quiesced peers, and refuses the pending reads so that their clients retry.
+    /// Cleans up before a leader steps down. Wakes the quiesced peers, which have stopped their election timers because the group was
+    /// idle. Refuses the pending reads, so that their clients retry.
     pub(in crate::raft) fn end_leadership(&mut self) {
         self.wake_peers(|_, _| true); // selects all peers
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        // A transfer is recorded in `transferred_away_in`, which keeps this replica from asking for the leadership back.
-        // Two kinds of transfer are not recorded:
+        // After a leadership transfer, this replica must not ask for the leadership back. It therefore records the term of the transfer
+        // in `transferred_away_in`. Two kinds of transfer are not recorded:
         // - The target has requested the transfer, in order to spread the leaders over the nodes (`preferred_transferee` is set).
         // - This replica has had to give up the leadership, because it cannot apply entries.
         let has_transferred_leadership = leader.timeout_now_sent
@@ -49,6 +50,7 @@ impl Group {
         }
     }
 
+    /// Records the leader of the current term, and reports it in the replica's effects (its output to the caller).
     pub(in crate::raft) fn set_leader(&mut self, leader: Option<NodeId>) {
         let is_leader = matches!(self.role, Role::Leader(_));
         assert_eq!(

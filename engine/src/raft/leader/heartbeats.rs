@@ -1,5 +1,8 @@
 //! The leader's heartbeats, which prevent elections and confirm reads (Raft §5.2, thesis §6.4).
 //!
+//! The leader sends its heartbeats in numbered **rounds**, one heartbeat to each peer. Each response repeats the number (`read_round`).
+//! A round on which reads wait is **open** until a quorum has responded to it or to a later round.
+//!
 //! A busy group skips some heartbeats, because its appends replace them. An idle group **quiesces**: its leader stops sending
 //! heartbeats ([`quiescence`](crate::raft::extensions::quiescence)).
 
@@ -49,7 +52,7 @@ impl Group {
         };
         peer.on_response(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
-        // A heartbeat round closes once a quorum has responded. A voter that responds to an open round is thus among the fastest.
+        // A voter that responds while the round is still open is among the fastest. The leader may delay its messages to a slower one.
         if leader.reads.counts_for_oldest_round(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);
         }

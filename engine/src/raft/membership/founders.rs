@@ -7,8 +7,8 @@
 //!
 //! In an encoded membership, the digests are a [note](crate::compat::notes): an optional extension that earlier releases ignore.
 //!
-//! In memory, they are in `Membership::formats.founders`. They have nothing to do with formats, but a new private field in
-//! `Membership` itself would break its released API.
+//! In memory, the digests are in `Membership::formats.founders`. They are unrelated to the rest of `formats`, and are kept there only
+//! because a new private field in `Membership` itself would break its released API.
 
 use std::collections::BTreeMap;
 use std::hash::{Hash, Hasher};
@@ -140,7 +140,7 @@ impl Membership {
             return true;
         }
         let call_digests = Digests::of(&call.members);
-        // `common` has a pair of records for each node that is both in the call and in the present membership.
+        // `common` yields each node that is both in the call and in the present membership, as a pair of its two `Member` values.
         let listed = call.members.iter();
         let mut common = listed.filter_map(|(id, in_call)| Some((in_call, self.members.get(id)?)));
         match self.formats.founders.digests {

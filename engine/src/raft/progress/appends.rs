@@ -1,4 +1,10 @@
 //! The flow control for appends to one peer, and the effect of its responses on `next` and `matched` (Raft §5.3, thesis §10.2.2).
+//!
+//! The leader keeps a `Progress` for each peer, with the same states as in etcd:
+//!
+//! - `Probe`: the leader sends one append (a *probe*) at a time, to find where the logs match.
+//! - `Replicate`: the leader pipelines its appends, up to the limits of a `Window`.
+//! - `Snapshot`: the peer is receiving a snapshot, and appends are suspended.
 
 use super::reachability::Reachability;
 use super::{Progress, ProgressState, Wanted};
@@ -9,7 +15,7 @@ use crate::types::Index;
 pub struct Window {
     /// The maximum number of appends.
     pub messages: usize,
-    /// The maximum total size of their blocks. The last append may exceed it.
+    /// The maximum total size of their encoded entries. The last append may exceed it.
     pub bytes: usize,
 }
 
@@ -30,7 +36,8 @@ impl Progress {
             && (self.inflight.len() >= window.messages || self.inflight_bytes >= window.bytes)
     }
 
-    /// Schedules a message for the next time that the leader composes appends.
+    /// Schedules a message for the next time that the leader composes appends. `Wanted::Append` is sent even without entries, and takes
+    /// precedence over `Wanted::Entries`, which is sent only if the peer lacks entries.
     pub(crate) fn schedule(&mut self, wanted: Wanted) {
         self.wanted = self.wanted.max(wanted);
     }
@@ -39,7 +46,7 @@ impl Progress {
     pub fn on_sent(&mut self, last: Option<Index>, bytes: usize, commit: Index, window: Window) {
         self.sent_commit = commit;
         match self.state {
-            // A probe with entries waits for its response. An empty one does so only if the peer's disk is full.
+            // A probe with entries pauses further appends until its response. An empty probe does so only if the peer's disk is full.
             ProgressState::Probe => self.paused |= last.is_some() || self.is_disk_full,
             ProgressState::Replicate => {
                 if let Some(last) = last {
@@ -57,6 +64,7 @@ impl Progress {
     /// Returns whether `matched` has risen, or the peer has entered `Replicate`.
     pub fn on_accepted(&mut self, last: Index, leader_first: Index) -> bool {
         let has_risen = last > self.matched;
+        // An acknowledgement clears what the leader has noted about the peer's disk and about earlier snapshot transfers.
         self.is_disk_full = false;
         self.has_declined_snapshot = false;
         self.expects_stale_request = false;
@@ -105,7 +113,7 @@ impl Progress {
     /// at which the logs may still match. Returns false if the rejection is stale.
     pub fn on_rejected(&mut self, prev: Index, hint: Index) -> bool {
         if prev <= self.matched {
-            return false; // stale: the logs have matched at `prev` since
+            return false; // stale: the peer has meanwhile acknowledged `prev`
         }
         if self.state == ProgressState::Replicate {
             self.become_probe();
@@ -139,7 +147,7 @@ impl Progress {
         }
     }
 
-    /// Rewinds `next` after the transport has dropped the append that follows `prev`.
+    /// Rewinds `next` after the transport has dropped an append. `prev` is that append's `prevLogIndex`.
     ///
     /// The entries are sent again only after the peer's next response. Otherwise each proposal in thousands of groups would cause
     /// another dropped append while a peer is down.

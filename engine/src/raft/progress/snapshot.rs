@@ -1,6 +1,8 @@
-//! A peer's need for a snapshot, and the start and end of a transfer (Raft §7).
+//! The leader's record of a peer's need for a snapshot, and of the start and end of its transfer (Raft §7).
 //!
-//! In `state_missing` and `on_state_missing`, the *state* is the data of the peer's state machine.
+//! A peer needs a snapshot if the leader has compacted entries that the peer lacks. A peer also requests a snapshot itself if it lacks
+//! the data of its state machine. `state_missing` holds such a request. That field is unrelated to `state`, which is the replication
+//! state: `Probe`, `Replicate` or `Snapshot`.
 
 use std::ops::RangeInclusive;
 
@@ -10,7 +12,7 @@ use crate::types::Index;
 
 /// Exponential backoff for snapshot transfers. Each delay is drawn from the upper half of the current interval.
 ///
-/// Without it:
+/// Without the backoff:
 ///
 /// 1. A node returns without its disk, and thousands of groups have a snapshot for it.
 /// 2. The node accepts a few at a time, and refuses the rest.
@@ -67,8 +69,11 @@ impl Progress {
     /// Handles the peer's request for a snapshot that covers index `from`. The request is ignored during a transfer, and the peer
     /// repeats it if necessary.
     ///
-    /// A `from` of zero means that the peer is a joining replica. It has no entries, even if an earlier replica on its node has
-    /// acknowledged some.
+    /// A `from` of zero means that the peer is a joining replica, which is new to the group. It has no entries, even if an earlier
+    /// replica on its node has acknowledged some.
+    ///
+    /// A joining replica's first request after a successful transfer is ignored too (`expects_stale_request`). That request may have
+    /// been sent during the transfer, and would cause a second snapshot.
     pub fn on_state_missing(&mut self, from: Index) {
         if std::mem::take(&mut self.expects_stale_request) && from == Index::ZERO {
             return; // if the request was not stale, the joining replica repeats it at the next heartbeat
@@ -77,7 +82,7 @@ impl Progress {
             self.state_missing = Some(from);
             if from == Index::ZERO {
                 self.matched = Index::ZERO;
-                self.paused = false; // a joining replica responds to a probe with this request
+                self.paused = false; // this request is a joining replica's response to a probe, so the wait for that response ends
             }
             self.schedule(Wanted::Append);
         }

@@ -1,12 +1,15 @@
-//! Carries a rejoin from a deleted replica to the new one.
+//! Remembers how a group is to be joined again, while this node's old replica is deleted and before the new one exists.
 //!
-//! If a group cannot trust this node's replica, the node deletes that replica, and a new one **rejoins**. A rejoin needs no caller.
-//! There are two kinds:
+//! If a group cannot trust this node's replica, the node deletes that replica, and a new, empty one joins in its place. The node starts
+//! such a **rejoin** by itself, but callers of `Join` or `Leave` may be waiting meanwhile. `Replica::take_rejoin` takes the requested
+//! role and address and those callers from the old replica, and `Shard::rejoin` passes them to the new one.
+//!
+//! There are two kinds of rejoin:
 //!
 //! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`crate::shard::rejoining`]). It is stored in the
 //!   log, so it survives a restart. `raft.rejoins_as()` holds the role and address to request, and is `None` at all other times.
 //! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
-//!   acknowledged entry. It counts as joining (`is_joining`), and requests its former role and address.
+//!   acknowledged entry. It asks to join again with its former role and address.
 
 use crate::error::{JoinError, LeaveError};
 use crate::raft::extensions::joining::DesiredMembership;
@@ -45,7 +48,8 @@ impl Rejoin {
         self.is_automatic.then_some(&self.desired_member)
     }
 
-    /// Returns an error response for each waiting caller. Called when a failure of the log has stopped ("fenced") the shard for good.
+    /// Returns an error response for each waiting caller. It is called when a failure of the log has permanently stopped ("fenced")
+    /// the shard, which is the event loop that runs the group.
     pub(in crate::shard) fn into_failures(
         self,
         error: &LogError,
@@ -62,6 +66,7 @@ impl<P, R> Replica<P, R> {
     pub(in crate::shard) fn take_rejoin(&mut self) -> Option<Rejoin> {
         let rejoins_as = self.raft.rejoins_as().cloned();
         let is_automatic = rejoins_as.is_some();
+        // `transitions()` is the replica's state for changes in progress, which includes the callers that wait for them.
         let leave_callers = if is_automatic {
             std::mem::take(&mut self.transitions().leave_callers)
         } else {

@@ -1,7 +1,10 @@
-//! Uses the *record* that the log keeps of a deleted replica: its term, its vote and its last membership.
+//! The records of the groups that this node has left.
 //!
-//! The record is loaded at startup, and lets this node tell a peer that the group has removed that peer too. It also lets a *rejoin*, in
-//! which a new, empty replica takes the place of the deleted one, continue after a restart.
+//! When a replica is deleted, the log keeps a *record* of it: its term, its vote and its last membership. The records are loaded into
+//! `left_groups` at startup, and have two uses here:
+//!
+//! - This node can tell a peer that the group has removed that peer too.
+//! - A *rejoin*, in which a new, empty replica takes the place of the deleted one, can continue after a restart.
 
 use std::sync::Arc;
 
@@ -33,9 +36,9 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
-        // The recorded membership normally omits this node, which has left. If it lists this node and others, it may come from a
-        // cancelled join, and be just the list that the join's caller supplied. The group never committed such a list, so the peer's
-        // absence from it proves nothing.
+        // The recorded membership normally omits this node, which has left. A membership that lists this node and others may come from a
+        // cancelled join. It is then only the list that the join's caller supplied, which the group never committed. The peer's absence
+        // from such a list proves nothing.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -47,7 +50,8 @@ impl<P, R> Shard<P, R> {
                 applied: membership.index,
                 history: None, // a history summarizes the sender's log, which is deleted
             });
-            // The notice carries the recorded term. A quorum recovery raises the term by a large step, so the peer can detect a recovery.
+            // The notice carries the recorded term, from which the peer can detect a quorum recovery. That is an operator's forced removal
+            // of lost members, and it raises the term by a large step.
             self.turn
                 .out
                 .send

@@ -4,6 +4,9 @@
 //! Reads that arrive together share one read index request (Raft thesis §6.4), and are served once that index is applied. A read
 //! thus moves through three lists of its replica: `new_reads`, `read_requests` and `reads_awaiting_apply`.
 //!
+//! A **shard** is the event loop that runs the replica, and a **turn** is one iteration of that loop. Results leave through `turn.out`.
+//! `mark_dirty` makes the shard process the replica at the end of the turn.
+//!
 //! A **witness** is a voter without data. It refuses all reads, and its error names the members that have the data.
 
 use crate::error::ReadError;
@@ -36,6 +39,7 @@ pub(in crate::shard) struct ReadRequest<R> {
 }
 
 impl<P, R> Replica<P, R> {
+    /// Adds a read to `new_reads`, or refuses it if the replica has no state to read.
     pub(in crate::shard) fn on_read(&mut self, turn: &mut Turn<P, R>, waiter: R) {
         let error = match self.data_members_if_witness() {
             Some(members) => ReadError::Witness(members),

@@ -1,11 +1,14 @@
 //! The backup that a replica needs before it accepts a peer whose history it cannot check.
+//!
+//! Before a replica follows a peer, it checks that their logs have the same history. Each leader draws a random number for its term,
+//! the term's *mark*, and the replicas compare the marks in their logs. A replica's list of marks is its *lineage*.
 
 use crate::raft::Group;
 
 /// The progress of an *export*, which is a backup of the replica's state in a file.
 ///
-/// A lineage keeps a limited number of marks, so a peer may have dropped those that the check needs
-/// (`HistorySummary::has_dropped_marks_needed_by`). The replica then ignores that peer until the export is written, and accepts it
+/// A lineage has a limited length, so a peer may have dropped the old marks that the check needs
+/// (`HistorySummary::has_dropped_marks_needed_by`). The replica then ignores that peer until the export is written, and accepts the peer
 /// unchecked afterwards. Without the export, this sequence would lose data:
 ///
 /// 1. All nodes are started on earlier copies of their disks, and elect so many leaders that the old marks are dropped.
@@ -19,12 +22,12 @@ pub(super) enum Export {
     Unneeded,
     /// The replica ignores a peer until the export is written.
     Needed,
-    /// The export is written. It stays valid until the replica has adopted a leader's lineage.
+    /// The export is written. It stays valid until the replica follows a leader, whose entries will change the state.
     Done,
 }
 
 impl Group {
-    /// Enables exports. The caller must then call [`Self::on_exported`] whenever [`Self::needs_export`] holds.
+    /// Enables exports. Whenever [`Self::needs_export`] holds, the caller must write an export and then call [`Self::on_exported`].
     pub(crate) fn enable_exports(&mut self) {
         self.history.export = Export::Unneeded;
     }

@@ -1,7 +1,14 @@
-//! The upkeep of a replica's **lineage**: the list of the random numbers, or **marks**, that leaders have drawn for their terms.
+//! Creates, prunes, adopts and stores the marks by which replicas check that their logs have the same history.
 //!
-//! A new leader adds its mark, and later prunes the old ones. A follower adopts the lineage of a leader that has passed its check.
-//! The lineage is stored with the membership.
+//! Each leader draws a random number for its term, the term's **mark**. A replica's list of marks is its **lineage**. Two logs with
+//! different marks for one term have diverged, for example because the group was restored from old disks.
+//!
+//! 1. A new leader adds its mark to its lineage (`create_term_mark`).
+//! 2. It sends each peer a **summary** of its log: the lineage and the last committed entry.
+//! 3. The peer **checks** the leader by comparing that summary with its own (`verdict.rs`).
+//! 4. If they match, the peer follows the leader and adopts its lineage (`adopt_leader_lineage`).
+//!
+//! Each replica stores its lineage on disk, together with its membership (`stored_membership`).
 
 use super::export::Export;
 use super::{VerifiedLeader, mix};
@@ -14,8 +21,8 @@ use crate::types::{Index, NodeId};
 impl Group {
     /// Returns the membership as the log stores it, with a summary attached that holds the lineage.
     ///
-    /// The summary's `commit` field has another meaning in the log. A joining witness (a voter without data) stores its
-    /// [barrier](crate::raft::extensions::barrier) there: the log index that a candidate must have reached to get the witness's vote.
+    /// In a stored summary, `commit` is not the last committed entry, and is usually zero. Only a joining witness (a voter without data)
+    /// uses it, for its [barrier](crate::raft::extensions::barrier): the log index that a candidate must have reached to get its vote.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (barrier_term, barrier_index) = self.barrier_to_store().unwrap_or_default(); // Zeros mean that there is no barrier.
@@ -40,7 +47,7 @@ impl Group {
     /// The summary is sent ahead of that entry, so the check adds no round trip to an election.
     pub(in crate::raft) fn create_term_mark(&mut self) {
         if self.incarnation == 0 {
-            return; // Incarnation 0 disables the history check.
+            return; // A node without an incarnation (the random id of its data directory) takes no part in the checks.
         }
         let mark = Mark {
             term: self.term(),
@@ -74,7 +81,7 @@ impl Group {
         }
     }
 
-    /// Adopts the lineage of the leader that the replica now follows, if that leader has just passed its check.
+    /// Adopts the lineage of the leader that the replica now follows, if that leader has just passed the check.
     pub(in crate::raft) fn adopt_leader_lineage(&mut self, leader: NodeId) {
         let pending = self.history.pending.as_mut();
         let Some(VerifiedLeader { sender, lineage }) =
@@ -82,7 +89,7 @@ impl Group {
         else {
             return;
         };
-        // The checks are over unless other messages still wait for a summary.
+        // `pending` holds the checks in progress. They are over unless some `deferred` messages still wait for their sender's summary.
         self.history
             .pending
             .take_if(|pending| pending.deferred.is_empty());
@@ -91,9 +98,13 @@ impl Group {
         }
         self.history.verified_term_and_incarnation = Some((sender.term, sender.incarnation));
         if self.history.export == Export::Done {
-            self.history.export = Export::Unneeded; // The state will change under this leader, so a later check cannot reuse the export.
+            // An export is a backup of the state, written before the replica accepts a peer that it cannot check. The state will change
+            // under this leader, so the next such peer requires a new export.
+            self.history.export = Export::Unneeded;
         }
         self.history.lineage_to_adopt = None;
+        // A lineage also holds the *founding*: the random number of the leader that wrote entry 1. It differs if the group was
+        // bootstrapped twice.
         let own = &self.history.lineage;
         let new_lineage = if self.log.commit() > Index::ZERO {
             // The replica takes the leader's marks, if the leader has sent a lineage. It keeps its own founding, if it knows one.
@@ -112,10 +123,11 @@ impl Group {
             }
             lineage
         };
-        // If the log ends with entries that the leader will replace, the replica keeps its own marks until then. Otherwise:
-        // 1. It drops the marks of its uncommitted entries, and the leader fails before it replaces them.
+        // The log may end with entries that the leader will replace. The replica keeps its own marks until those entries are replaced,
+        // and the new lineage waits in `lineage_to_adopt`. An immediate adoption would allow this sequence:
+        // 1. The replica drops the marks of its uncommitted entries, and the leader fails before it replaces those entries.
         // 2. The replica is elected, and commits those entries without marks.
-        // 3. A replica of a diverged history finds no conflicting mark, and a snapshot overwrites its state.
+        // 3. A peer with a diverged log finds no conflicting mark, and follows the replica. A snapshot overwrites that peer's state.
         let will_replace_tail = new_lineage.rules_out(self.log.last(), self.log.last_term());
         if will_replace_tail {
             self.history.lineage_to_adopt = Some(Box::new(new_lineage));

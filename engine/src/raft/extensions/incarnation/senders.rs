@@ -1,15 +1,16 @@
-//! The check of the incarnation from which a message comes.
+//! Checks the sender of each message, so that a node that has lost its disk cannot vote or acknowledge entries under its old id.
 //!
-//! A node's **incarnation** is the random id of its data directory. A replica is **uncounted** if its group has recorded another
-//! incarnation of its node.
+//! A node's **incarnation** is the random id of its data directory, so it changes when the disk is wiped. The group records each
+//! member's incarnation in its membership, by a configuration change. A replica is **uncounted** if its group has recorded another
+//! incarnation of its node. Its peers then send it a **removal notice**, which says that it is not a member.
 //!
 //! # Outdated records
 //!
 //! Suppose that the wiped node 3 has joined again with its new incarnation, while the lagging node 1 still has the old one on record.
 //! Node 1 accepts the new incarnation in two cases:
 //!
-//! - Node 3 is a leader, and its term is later than the term of node 1's last applied configuration change. The two logs must not
-//!   have diverged ([`history`](crate::raft::extensions::history)).
+//! - Node 3 is a leader, and its term is later than the term of node 1's last applied configuration change. A separate check
+//!   ensures that the two logs have not diverged ([`history`](crate::raft::extensions::history)).
 //! - Node 3 is a candidate that has applied a newer configuration than node 1, and thus has the more recent record.
 //!
 //! The leader's match index for node 3 may be outdated too, because it includes entries that only the old incarnation had. The commit
@@ -21,13 +22,14 @@ use crate::raft::{Group, Role};
 use crate::types::Term;
 
 impl Group {
-    /// Returns whether this message is accepted from the sender's incarnation. The function has two side effects:
+    /// Returns whether this message is accepted from the sender's incarnation. It is accepted in each of these cases:
     ///
-    /// - It may send a removal notice to an uncounted sender.
-    /// - A leader remembers the incarnation of a responding peer, and accepts only that one even before the group has recorded it.
+    /// - The message is *exempt* from the check, according to the `match` below.
+    /// - The sender has no incarnation (0).
+    /// - The message comes from the peer's *known* incarnation, or no incarnation of that peer is known yet.
     ///
-    /// A peer's *known* incarnation is the recorded one, or else the remembered one. A message is accepted if it is exempt from the check,
-    /// if it comes from the known incarnation, or if none is known yet. A sender with incarnation 0 is always accepted.
+    /// The known incarnation is the recorded one. Until the group has recorded one, a leader uses the incarnation of the peer's first
+    /// response, which this function remembers. The function may also send a removal notice to an uncounted sender.
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
@@ -53,7 +55,7 @@ impl Group {
                 return true;
             }
             // A leader's messages are exempt in two cases:
-            // - The leader is not uncounted.
+            // - The membership records no other incarnation of the leader.
             // - This replica's record may be outdated, because the leader's term is later than the term of the last applied configuration
             //   change.
             Rpc::AppendEntries { .. }
@@ -97,8 +99,8 @@ impl Group {
             rpc,
             Rpc::MembershipRequest | Rpc::WakeUp | Rpc::Heartbeat { .. } | Rpc::Quiesce { .. }
         );
-        // An uncounted sender gets a removal notice for each refused message, and for each periodic one. It thus learns that it is
-        // uncounted even if all its messages are accepted.
+        // An uncounted sender gets a removal notice for each refused message. It also gets one for each periodic message, so that it
+        // learns its status even if it sends only exempt messages.
         if is_sender_uncounted && (is_periodic || !is_exempt) {
             self.send_report(from, Rpc::RemovalNotice);
         }

@@ -1,6 +1,10 @@
 //! The summary of a replica's history, and what it proves about another replica's log.
 //!
-//! A **mark** identifies one leader's term by a random number. A **lineage** is the list of the marks of one log.
+//! Two logs of one group can have different entries at the same index and term, for example after a restore from old disks. Replicas
+//! detect such different **histories** by exchanging summaries.
+//!
+//! Each leader draws a random number for its term. The term's **mark** holds that number, the index of the leader's first entry
+//! (`first_index`), and the term of the entry before it (`previous_term`). A **lineage** is the list of the marks of one log.
 
 use super::{Lineage, Mark, RETAINED_MARKS};
 use crate::types::{Index, Term};
@@ -44,14 +48,14 @@ impl HistorySummary {
             && self.lineage.mark_of(other_commit_term) == other_mark
     }
 
-    /// Whether this lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
+    /// Whether this summary's lineage has dropped a mark that is needed to check the last committed entry of `other`. The two histories may
     /// then differ although no mark proves it.
     ///
     /// The check needs two marks: that of the entry's term, and the next one, which shows where the term ends. For example, `other`
     /// has last committed an entry of term 3. A lineage that keeps only the marks of terms 20 to 35 cannot check that entry.
     ///
-    /// A missing mark may also never have existed, because a leader of an earlier release draws none. Only a long lineage drops marks,
-    /// so a missing mark counts as dropped only if at least `RETAINED_MARKS / 2` later marks exist.
+    /// A mark can also be missing because the term's leader ran an earlier release, which draws no marks. Only a long lineage drops
+    /// marks, so a missing mark counts as dropped only if at least `RETAINED_MARKS / 2` later marks exist.
     pub(in crate::raft) fn has_dropped_marks_needed_by(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;
@@ -75,7 +79,8 @@ impl HistorySummary {
         }
     }
 
-    /// Whether the marks of this log rule out an entry that `other` has committed.
+    /// Whether the marks of this log rule out an entry that `other` has committed. For example, a mark may show that term 5 begins at
+    /// index 10. This log then cannot have an entry of term 4 at index 12.
     ///
     /// Normally only the marks of committed entries count, because uncommitted entries may still be replaced. For a current leader
     /// all marks count, because a leader's log has all committed entries (Raft §5.4).
