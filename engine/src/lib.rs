@@ -11,6 +11,8 @@
 //! - A leader counts only the durable part of its own log towards a quorum.
 //! - An entry is applied only when it is committed, and durable on this node.
 //!
+//! The modules for each task are:
+//!
 //! | To | Read |
 //! |---|---|
 //! | Run groups, propose commands and read | [`host`], [`config`], [`error`], [`events`] |

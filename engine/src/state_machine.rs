@@ -54,8 +54,10 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Whether flushed state survives a crash.
     ///
-    /// If true, the engine compacts the log after a flush, and writes a snapshot only when a peer or an operator needs one.
-    /// If false, which suits an in-memory state machine, it writes a snapshot every
+    /// If true, the engine compacts the log after a flush, and writes a snapshot only when a peer or an operator needs one. The
+    /// exception is a group's only voter with data, which also keeps a snapshot to recover from corruption.
+    ///
+    /// If false, which suits an in-memory state machine, the engine writes a snapshot every
     /// [`snapshot_entries`](crate::config::Config::snapshot_entries) entries, and compacts the log after that.
     fn keeps_state(&self) -> bool {
         false

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! dir/LOCK                 held exclusively by the process that has the log open
-//!     IDENTITY             JSON: format, cluster, node, incarnation, checksum; written once
+//!     IDENTITY             JSON: format, cluster, node, incarnation, checksum; replaced only while the log is empty
 //!     0000000000000007.seg a segment, which is one file of the log; the next segment is created in advance
 //!     spare-0.seg          an unused file that will become a segment
 //! ```

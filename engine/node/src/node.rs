@@ -310,8 +310,8 @@ impl<M: StateMachine> Node<M> {
     /// has rejoined the group. This call starts the rejoin, which needs a quorum of the other voters. Reads on the wiped node fail until
     /// it is a voter again.
     ///
-    /// A member cannot detect the wipe if it has been offline ever since the wiped node was first added, because it has never seen the
-    /// lost data directory. Acknowledged commands can be lost if such members and the wiped nodes together are a majority of `members`.
+    /// A member that has been offline ever since the wiped node was first added has never seen the lost data directory, so it cannot
+    /// detect the wipe. Acknowledged commands can be lost if such members and the wiped nodes together are a majority of `members`.
     /// For example, node 3 of three has never been online, and node 1 is wiped. Nodes 1 and 3 can then start the group again, empty.
     ///
     /// # Errors

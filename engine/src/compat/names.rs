@@ -25,7 +25,8 @@ impl Group {
         self.is_quarantined()
     }
 
-    /// Whether the group may already count this joining replica as a member, so that its node must not simply delete it.
+    /// Whether the group may already count this replica as a member, although its join is not complete. Its node must then not simply
+    /// delete it.
     pub fn is_counted(&self) -> bool {
         self.may_count_as_member()
     }

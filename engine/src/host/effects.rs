@@ -32,8 +32,8 @@ impl<M: StateMachine> Inner<M> {
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.on_fatal_error(&error);
-            // Wake-ups are still sent, because quiesced peers would otherwise not notice that this node has stopped. They depend on
-            // no durable state. All other messages are dropped.
+            // The peers of an idle group expect no heartbeats, and would not notice that this node has stopped. The messages that wake
+            // them are therefore still sent, and depend on no durable state. All other messages are dropped.
             effects
                 .send
                 .retain(|envelope| envelope.message.is_wake_up_call());
@@ -53,12 +53,12 @@ impl<M: StateMachine> Inner<M> {
         for (node, address) in effects.learned {
             transport.introduce_peer(node, address);
         }
-        // A node that has lost its data sends join requests, which make its groups replace the old member with its node id. That member
-        // might still run in another process, a "twin". These requests are therefore dropped until `may_displace` has probed the old
-        // member's address and found no twin. All other messages have no address to check, and pass.
+        // A node that has lost its data sends join requests, which make each group replace the member that has this node's id. That
+        // member may still run in another process, a *twin*. Such a request is therefore dropped until `may_displace` has probed the
+        // member's recorded address, and has found no twin there. Other messages have no address to check, and are kept.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
-            // A twin that no longer responds may just be restarting. Replacing it takes an explicit `Host::join` call (`has_join_caller`).
+            // A twin that has fallen silent may just be restarting. It is replaced only if the application waits in a `Host::join` call.
             address_to_check.is_none_or(|(address, has_join_caller)| {
                 transport.may_displace(address, has_join_caller)
             })
@@ -82,6 +82,7 @@ impl<M: StateMachine> Inner<M> {
                 break; // the host is stopping
             }
         }
+        // A fetch reads log entries from the disk, on another thread.
         for fetch in effects.fetches {
             if self.fetches.push(fetch).is_err() {
                 break; // the host is stopping
@@ -118,7 +119,7 @@ impl<M: StateMachine> Inner<M> {
         self.parts.events.on_events(events);
     }
 
-    /// Passes an input from one shard to another.
+    /// Passes an input from one shard to another. Each shard receives its inputs through a queue, its *mailbox*.
     ///
     /// An `Adopt` input carries a group that moves to shard `to`. The group's inputs that still wait in the old mailbox move with
     /// it. If they stayed behind, later requests would go straight to the new mailbox and overtake them.

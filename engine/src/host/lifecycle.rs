@@ -73,7 +73,7 @@ impl<M: StateMachine> Host<M> {
         Ok(host)
     }
 
-    /// Spawns two threads for each shard, and then the threads that serve all shards.
+    /// Spawns two threads for each shard, one for its event loop and one to apply entries. Then spawns the threads that serve all shards.
     fn spawn_threads(&self, shards: Vec<Shard<Proposal<M>, Read>>) -> Result<(), StartError> {
         for (shard_id, shard) in shards.into_iter().enumerate() {
             self.spawn(Thread::Shard(shard_id), move |inner| {
@@ -146,7 +146,8 @@ impl<M: StateMachine> Inner<M> {
             leading: Leading::default(),
             membership_calls: Mutex::default(),
             proposal_budget: Budget::new(config.queue_bytes),
-            // The snapshot store's `account` tracks the disk's free space. If the store has none, the space counts as unlimited.
+            // `peer_budget` limits the disk space that is spent on lagging peers. The snapshot store's `account` tracks the free space.
+            // If the store has no account, the space counts as unlimited.
             peer_budget: Arc::new(
                 parts
                     .snapshots

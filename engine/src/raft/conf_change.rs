@@ -15,6 +15,8 @@
 //!
 //! The removal or demotion of a voter needs further rules. See `docs/internals/raft.md#configuration-changes`.
 //!
+//! The submodules are:
+//!
 //! | Part | Subject |
 //! |---|---|
 //! | `conf_change/apply.rs` | The membership that results from a change |

@@ -6,6 +6,8 @@
 //!
 //! A **witness** is a member that votes, but stores none of the state machine's data. "With data" describes all other members.
 //!
+//! The submodules are:
+//!
 //! | Part | Subject |
 //! |---|---|
 //! | `membership/configuration.rs` | The sets of ids that quorums need |
@@ -81,8 +83,8 @@ pub struct Membership {
     /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
     /// commands. It is unrelated to the version of the membership's own encoding.
     ///
-    /// `Formats` also holds two private fields that are unrelated to formats. They are placed there because a new field in `Membership`
-    /// would break its released API. Replicas compare them to detect that two separate groups were created under one group id:
+    /// `Formats` also holds two private fields that are unrelated to formats. They are there because a new field in `Membership`
+    /// would break its released API. Replicas compare the two fields to detect that a group id was used for two separate groups:
     ///
     /// - `founders` has digests (hashes) of the group's initial members.
     /// - `history_summary` describes a replica's log.

@@ -116,8 +116,8 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
-        // `history` records which leaders wrote this log, so that replicas can detect diverged logs. The end of the log comes from
-        // the current leader after a truncation, so the replica adopts that leader's record.
+        // `history` lists the leaders that wrote this log, so that replicas can detect diverged logs. After a truncation, the current
+        // leader supplies the end of the log, so the replica adopts that leader's list.
         self.history.on_tail_replaced();
     }
 

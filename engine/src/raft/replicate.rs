@@ -6,6 +6,8 @@
 //! This file sends the appends, and handles the responses. A peer's *window* limits its unacknowledged appends. A *witness* is a voter
 //! that stores only entry headers and cannot lead.
 //!
+//! The submodules are:
+//!
 //! | Part | Subject |
 //! |---|---|
 //! | `replicate/commit.rs` | The commit index, and its announcement to the peers |
@@ -44,8 +46,8 @@ impl Group {
                     // The peer acknowledges less than it did before. An append makes it verify its log up to the match index.
                     peer.schedule(Wanted::Append);
                 } else if last == Index::ZERO && peer.next > Index(1) {
-                    // A peer declines a snapshot by acknowledging index 0. The leader keeps the peer's next index. A reset to the start
-                    // of the log would require another snapshot, which a leader without its state machine data cannot send.
+                    // A peer declines a snapshot by acknowledging index 0. The leader does not reset the peer's next index to 1. That
+                    // would require another snapshot, and a leader that has lost its state machine data cannot send one.
                     peer.has_declined_snapshot = true;
                 } else if peer.on_accepted(last, own_first) {
                     self.on_match_advanced(from);

@@ -1,7 +1,7 @@
 //! Handles this node's requests to join or leave a running group, and decides when the callers get their responses.
 //!
-//! A **shard** is an event loop that runs this node's replicas of many groups. They share its `Turn`, which collects their output.
-//! A request takes these steps:
+//! A **shard** is an event loop that runs this node's replicas of many groups. Its `Turn` collects their output, and `turn.out.answers`
+//! holds the responses. A request takes these steps:
 //!
 //! 1. `Shard::on_join` or `Shard::on_leave` checks the request. A join creates the replica if necessary. That replica is **joining**
 //!    until it has received a snapshot of the group's state.
@@ -11,8 +11,9 @@
 //!
 //! This file handles joins, and the module `leave` handles leaves and cancellations.
 //!
-//! If a group cannot trust this node's replica, the node deletes that replica, and a new one **rejoins** (see `pending_rejoin`). The
-//! core's `rejoins_as` is set during an **automatic rejoin**, which follows the loss of a disk's data.
+//! A replica may become unusable to its group, for example because it has lost data. The node then **rejoins**: it deletes that replica,
+//! and joins with a new one. The rejoin is **pending** until the old replica is deleted (`pending_rejoin`). After a disk has lost its
+//! data, the node rejoins **automatically**, without a caller. The core's `rejoins_as` then holds the role and address to ask for.
 
 mod leave;
 mod pending_rejoin;
@@ -94,6 +95,7 @@ impl<P, R> Shard<P, R> {
             }
         };
         if let Some(rejoin) = self.pending_rejoin(group) {
+            // The caller waits for the replica that the rejoin will create.
             rejoin.join_callers.push((member, reply));
             return;
         }
@@ -158,7 +160,7 @@ impl<P, R> Shard<P, R> {
 
     /// Creates a replica that waits for the group's state. `rejoins_as` is the role and address to store for an automatic rejoin.
     ///
-    /// If this node had an earlier replica of the group, the new one inherits these values from `left_groups`:
+    /// If this node had an earlier replica of the group, `left_groups` has kept these values, and the new replica inherits them:
     /// - The term and the vote.
     /// - The index of the membership that removed the earlier replica, so that no older membership can remove the new one.
     pub(super) fn create_joining(

@@ -4,8 +4,8 @@
 //! **waiters**, the handles through which clients get their responses. The type `P` is the waiter of a proposal, and `R` that of a read.
 //! This file fails the requests that have timed out.
 //!
-//! A [`Shard`] is the event loop that runs the replicas, and a [`Turn`] is one iteration of it. `mark_dirty` makes the shard collect a
-//! core's output at the end of the turn. The responses of a turn are collected in `turn.out`:
+//! A [`Shard`] is the event loop that runs the replicas, and a [`Turn`] is one iteration of it. The responses of a turn are collected
+//! in `turn.out`:
 //!
 //! - `refused` has the failed proposals, including those with an unknown outcome.
 //! - `reads` has the results of reads.
@@ -27,8 +27,8 @@ impl<P, R> Replica<P, R> {
     /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         self.fail_proposals(turn, cutoff_tick);
-        // A membership change waits in `transitions`: in `proposed_changes` until the leader has appended it, and then in a second list,
-        // from which `take_changes` takes it.
+        // `transitions` holds the replica's unfinished operations. A membership change waits there in `proposed_changes` until the leader
+        // has appended it, and then in `appended_changes`, from which `take_changes` takes it.
         while let Some(transitions) = &mut self.transitions
             && let Some(entry) = (transitions.proposed_changes.first_entry())
                 .filter(|entry| entry.get().requested_at <= cutoff_tick)

@@ -15,11 +15,12 @@
 //! - `policy` decides when a save is due, and of which kind.
 //! - `saving` starts snapshots and flushes.
 //! - `compaction` compacts the log.
-//! - `source` supplies the replica's Raft logic (the **core**) with stored entries and snapshots.
+//! - `source` supplies the replica's Raft logic with stored entries and snapshots.
 //! - `sending` follows the transfers of snapshots to peers.
 //! - `receiving` installs a leader's snapshot.
 //!
-//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it. A
+//! [`Shard`] is the event loop that runs many replicas, and its `turn` collects their output.
 
 mod compaction;
 mod policy;
@@ -57,7 +58,7 @@ pub(super) struct Snapshots {
     keep_files_from: Index,
     /// The lowest index that a snapshot must cover to be useful to a waiting peer. Zero if no peer waits.
     min_index_for_peer: Index,
-    /// The number of applied entries to keep, while a compaction that `shorten_log` has requested is pending.
+    /// Set while a compaction that `Host::shorten_log` has requested is pending. Holds the number of applied entries to keep.
     requested_log_length: Option<u64>,
     /// Whether the last save was a flush, successful or not. `maybe_save` uses it to alternate flushes and snapshots for peers.
     was_last_save_flush: bool,
@@ -131,7 +132,7 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.paused_until = turn.ticks + pause;
                 self.mark_dirty(turn); // an idle replica gets no ticks, so it must wake for the pause to end
             }
-            // The snapshot thread has written no file, for example because `on_begin_snapshot` could not start the snapshot.
+            // No file was written, for example because the state could not be saved when a thread became free for the snapshot.
             SnapshotDone::Postponed => self.snapshots.is_save_running = false,
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_save_running = false;
@@ -154,8 +155,8 @@ impl<P, R> Replica<P, R> {
                 self.retention
                     .on_files_deleted(self.snapshots.keep_files_from);
                 turn.emit_snapshots_deleted(group, &removed);
-                // Index zero normally marks the task of `delete_restored_files`, which flushes nothing and so allows no compaction.
-                // A real flush has that index only if no entry was ever submitted.
+                // `delete_restored_files` uses a flush task with index zero just to delete files. That task flushes nothing, so it allows
+                // no compaction. A real flush has index zero only if no entry was ever submitted.
                 let has_flushed = index > Index::ZERO || self.raft.log().applying() == Index::ZERO;
                 if has_flushed {
                     self.compact_after_save(turn, index);
@@ -169,7 +170,7 @@ impl<P, R> Replica<P, R> {
             }
             // The state machine has failed to restore the snapshot, whose file may be intact.
             SnapshotDone::NotTaken(index, error) => {
-                self.step(turn, Input::SnapshotLost(index)); // tells the core that it needs another snapshot
+                self.step(turn, Input::SnapshotLost(index)); // tells Raft that the replica needs another snapshot
                 self.on_state_failed(turn, index, error);
                 self.finish_restore(turn);
             }
@@ -202,6 +203,7 @@ impl<P, R> Replica<P, R> {
             }
         }
         if !self.snapshots.is_save_running {
+            // `reservation` holds the resources that were set aside for the snapshot's file, such as disk space.
             self.reservation.on_save_ended();
         }
         self.maybe_save(turn); // another save may have become due meanwhile

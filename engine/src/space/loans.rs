@@ -2,11 +2,11 @@
 //!
 //! A writer asks the volume's [`Account`] for space before it writes, and gets a [`Claim`]. The claim for a snapshot file is a
 //! *loan*, because the account can take the space back. When the volume fills up, the account *recalls* the loan, and the file must
-//! be deleted.
+//! be deleted. The account's `Ledger` holds all claims, and the last measurement of the volume's free space.
 //!
 //! Lent bytes count as free space when the node decides whether to accept clients' writes (puts) and log entries. Otherwise:
 //!
-//! 1. A wiped peer needs a snapshot of each group.
+//! 1. A peer that has lost its disk needs a snapshot of each group.
 //! 2. The files use up the leader's free space.
 //! 3. The leader refuses puts, transfers its leaderships and deletes the files.
 //! 4. The next leader does the same.
@@ -26,7 +26,7 @@
 //!
 //! The last two rows reach into the reserve. Without them, a replica could never be copied off a full volume.
 //!
-//! The exception is a [`Purpose::NewFallback`], which must always leave 576 MiB, the floor of [`Priority::Spare`].
+//! The table does not apply to a [`Purpose::NewFallback`]. Such a loan must always leave 576 MiB, the floor of [`Priority::Spare`].
 //!
 //! # Recalling
 //!
@@ -47,8 +47,8 @@ pub enum Purpose {
     /// A group's only voter keeps the file to recover from corruption. The file also frees space, because the voter can then compact
     /// its log and delete its previous file.
     Fallback,
-    /// Like `Fallback`, but the log is already compacted beyond the voter's newest snapshot. Writing the file then frees no space, so
-    /// it is done only while space is ample.
+    /// Like `Fallback`, but the voter has no usable file at present, because its log is already compacted beyond its newest snapshot.
+    /// The new file then frees no space, so it is written only while space is ample.
     NewFallback,
 }
 
@@ -64,8 +64,8 @@ pub(super) struct Loan {
 
 /// Returns the bytes that count as free for puts and log entries.
 ///
-/// Lent bytes count as free, because a recall can free them. The recall starts at 3/8 of the reserve. If free space still falls below
-/// 1/4 of the reserve, the recall has failed, and lent bytes no longer count as free.
+/// Lent bytes count as free, because a recall can free them. The recall starts below 96 MiB (3/8 of the reserve). If free space still
+/// falls below 64 MiB (1/4 of the reserve), the recall has failed, and lent bytes no longer count as free.
 pub(super) fn free_bytes_with_loans(free_bytes: u64, lent_bytes: u64, reserve_bytes: u64) -> u64 {
     if free_bytes < reserve_bytes / 4 {
         return free_bytes;
@@ -151,7 +151,7 @@ impl Account {
 
     /// Whether this claim is a loan that is recalled. The module's documentation has the rule.
     pub(super) fn is_claim_recalled(&self, ledger: &Ledger, record: &ClaimRecord) -> bool {
-        // The small loans are excessive if their sum exceeds twice the limit of one small loan, that is, if half of the sum is large.
+        // The small loans are excessive if they add up to more than 16 MiB. The code tests whether half of their sum exceeds 8 MiB.
         let are_small_loans_excessive = self.is_large(ledger.claims.totals().small_loan_bytes / 2);
         let is_recallable = self.is_large(record.bytes()) || are_small_loans_excessive;
         record.loan.is_some() && is_recallable && self.is_below_recall_threshold(ledger)
@@ -187,7 +187,7 @@ impl Account {
         let half_reserve = self.reserve() / 2;
         match purpose {
             Purpose::NewFallback => bytes_above(self.floor(Priority::Spare)),
-            // The table's second row applies only if no large loan exists yet, and the small ones do not add up to a large one.
+            // The table's second row applies only if no large loan exists yet, and the small ones add up to at most 8 MiB.
             Purpose::Transfer
                 if totals.large_loans == 0 && !self.is_large(totals.small_loan_bytes) =>
             {

@@ -1,7 +1,7 @@
-//! The freeing of segments, which means that their files are reused or deleted.
+//! Frees old *segments*, the files of the log that all groups share. The file of a freed segment is reused or deleted.
 //!
-//! A segment is *dead* when later records supersede all of its own. Each batch header names the oldest segment that is still needed, and
-//! thereby declares all older segments unneeded.
+//! A segment holds *batches*, each of which is one write of many records. A segment is *dead* when later records supersede all of its
+//! own. Each batch's header names the oldest segment that is still needed, and thereby declares all older segments unneeded.
 //!
 //! # When a segment is freed
 //!
@@ -49,15 +49,15 @@ impl Compactor {
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
-            // `reclaiming` tracks the entries that groups have discarded by log compaction. The observer is told of them once their
-            // segment is freed and the log compaction is durable. `awaits_durability` means that the segment of some entries is freed,
-            // but their log compaction is not durable yet.
+            // `reclaiming` tracks the entries that groups have discarded by Raft's log compaction. The observer is told of an entry when
+            // two conditions hold: its segment is freed, and the record of its compaction is durable. `awaits_durability` means that
+            // some entries lack only the second condition.
             if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }
             let (first_batch, durable) = (state.table.first_sequence(), state.durable);
             let reclaimed = state.index.reclaiming.take_reclaimed(first_batch, durable);
-            // Entries that still wait need another turn.
+            // If such entries remain, the compactor must run this function again.
             state.is_compaction_due |= state.index.reclaiming.awaits_durability;
             reclaimed
         };

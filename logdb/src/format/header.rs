@@ -1,7 +1,7 @@
 //! The header of a batch, and the two checksums in it.
 //!
-//! A *batch* is one write to a segment. Its header is followed by the *bodies*, which are the stored blocks of entries, and by the *items*,
-//! which describe the changes to groups.
+//! A *batch* is one write to a *segment*, which is a file of the log. The header is followed by the *bodies*, which hold the log entries,
+//! and by the *items*, which describe the changes to Raft groups.
 //!
 //! ```text
 //! header:  offset  field

@@ -1,7 +1,8 @@
 //! The read path. [`State::find`] locates the entries under the state's lock, and [`load_all`] reads and verifies them without it.
 //!
 //! Entries are stored in *blocks*, which are encoded runs of consecutive entries. The index maps a group's entries to *spans*: a span is
-//! the part of one block that is neither truncated nor compacted.
+//! the part of one block that is neither truncated nor compacted. Blocks are written in numbered *batches* to the log's files, the
+//! *segments*.
 
 use std::io;
 use std::sync::Arc;
@@ -71,7 +72,7 @@ impl State {
         Ok(found)
     }
 
-    /// Returns a copy of the block at this position, if its batch is still pending.
+    /// Returns a copy of the block at this position, if its batch still waits to be written.
     fn pending_block(&self, at: Position) -> Option<Bytes> {
         let first = self.pending.front()?.sequence;
         let nth = usize::try_from(at.sequence.checked_sub(first)?).ok()?;

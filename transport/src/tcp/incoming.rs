@@ -1,7 +1,13 @@
 //! Serves incoming connections: runs the handshake, and passes each connection to the handler of its kind.
 //!
-//! A connection comes from a listener (`accept_forever`), or is a standby that the peer has begun to use (`offer_standbys`). Both pass
-//! it to `Shared::serve`. Its first message is the dialler's *hello*, which states a node id and the kind of the connection.
+//! `Shared::serve` handles each connection. The first message is the peer's *hello*, which states its node id and the kind of the
+//! connection. A connection has one of two origins:
+//!
+//! - A listener has accepted it (`accept_forever`).
+//! - It is a *standby*: an idle connection that this node has opened in advance, for a peer that may be unable to dial it
+//!   (`offer_standbys`). The peer starts to use it by sending a hello, and then counts as the dialler.
+//!
+//! A *link* manages the connection on which Raft messages are exchanged with one peer.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -82,7 +88,8 @@ impl Shared {
             }
             Purpose::Snapshots => self.snapshots.receive(stream, node_and_incarnation).await,
             Purpose::Inquiry => {
-                // `inquiries.serve` returns the stream only if the peer opens a tunnel on it.
+                // An inquiry is one request and its response. `inquiries.serve` returns the stream only if the peer asks to turn it
+                // into a *tunnel*, a plain byte stream for the application.
                 let serving = self
                     .inquiries
                     .serve(&self.common, node_and_incarnation, stream);
@@ -92,6 +99,7 @@ impl Shared {
                         .await?;
                 }
             }
+            // The peer only tells this node the address at which it can be dialled.
             Purpose::Introduction(address) => self.links.introduce(node, address)?,
         }
         Ok(())
@@ -134,16 +142,15 @@ pub(super) async fn accept_forever(shared: Arc<Shared>, listener: Bound, credent
 
 /// Keeps a standby open to each peer that shares a group with this node, if standbys are enabled.
 ///
-/// A *standby* is an idle connection that this node opens in advance. The peer uses it if it cannot dial this node, and this node
-/// then serves it like an incoming connection. One task for each peer opens that peer's standbys. See [`standby`].
+/// One task for each peer opens that peer's standbys. See [`standby`].
 pub(super) async fn offer_standbys(shared: Arc<Shared>) {
     let (mut tasks, mut peers_with_task) = (tokio::task::JoinSet::new(), BTreeSet::new());
     loop {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
-        // `named` returns the members of this node's groups. Each pass tests `has_standbys` again, because that can become true when
-        // this node is enrolled.
+        // `named` returns the members of this node's groups. Each pass tests `has_standbys` again, because standbys can become
+        // enabled while the node runs.
         let member_links = shared
             .links
             .named()

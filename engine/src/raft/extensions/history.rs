@@ -6,8 +6,7 @@
 //! Each leader therefore draws a random number for its term, the term's **mark**. Every replica stores the marks of the terms in
 //! its log. That list is its **lineage**. For example, two logs that give term 3 different marks belong to different histories.
 //!
-//! The lineage also keeps the **founding**: the random number of the leader that wrote entry 1. Two bootstraps of a group thus have
-//! different foundings.
+//! The lineage also keeps the random number of the leader that wrote entry 1, which distinguishes two bootstraps of a group.
 //!
 //! A replica checks a leader before it follows it:
 //!
@@ -15,7 +14,7 @@
 //! 2. The leader responds with a **summary** of its log: its lineage and its last committed entry (`on_history_request`).
 //! 3. The replica compares that summary with its own (`on_history_summary`, [`super::lineage`]).
 //! 4. If they match, the leader is **verified**. The replica handles the deferred messages, and adopts the leader's lineage.
-//! 5. If they differ, the leader is a **rival**, and its messages are ignored. That state is a **conflict** ([`super::conflict`]).
+//! 5. If they differ, the leader is a **rival**, and the replica ignores its messages ([`super::conflict`]).
 //!
 //! A new leader saves that round trip by sending its summary ahead of its first append. A check is valid for one term and one
 //! connection.
@@ -23,14 +22,9 @@
 //! A voter checks only some candidates (`needs_check`). A response, such as a vote, needs no check: its sender has already applied
 //! these rules to the request.
 //!
-//! The code uses these further terms:
+//! A node's [**incarnation**](super::incarnation) is the random id of its data directory. The membership records it for each member.
 //!
-//! - A node's [**incarnation**](super::incarnation) is the random id of its data directory. The membership records it for each member.
-//! - A [**quarantined**](super::quarantine) replica may have lost votes or entries. It neither follows nor votes.
-//! - A **joining** replica has no log yet, and waits for its first snapshot. `is_joining` is true for a quarantined replica too.
-//! - A summary travels in a **report**, together with the sender's membership.
-//!
-//! This file has the state, and decides which messages need a check.
+//! This file has the state, and decides which messages need a check. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -38,7 +32,7 @@
 //! | `history/report.rs` | The summary that a replica sends (step 2) |
 //! | `history/verdict.rs` | The comparison, and the reaction to its result (steps 3 to 5) |
 //! | `history/marks.rs` | The creation, storage and adoption of the lineage |
-//! | `history/export.rs` | The backup that precedes the acceptance of a peer that cannot be checked |
+//! | `history/export.rs` | A backup of the replica's state, which is needed if a peer has too few marks left for a check |
 
 mod export;
 mod marks;
@@ -73,9 +67,9 @@ pub(in crate::raft) struct History {
     verified_term_and_incarnation: Option<(Term, u64)>,
     /// The checks in progress, if any.
     pending: Option<Box<PendingChecks>>,
-    /// The rivals, if any.
+    /// The list of rivals, if there are any. The replica is then said to have a *conflict*.
     pub(in crate::raft) conflict: Option<Box<Conflict>>,
-    /// Whether the node must back up this replica's state before the replica accepts a peer.
+    /// Whether the node must back up this replica's state before the replica accepts a peer that it cannot check.
     export: Export,
 }
 
@@ -168,6 +162,7 @@ impl Group {
         match rpc {
             Rpc::HistoryRequest { nonce } => self.on_history_request(sender, nonce),
             Rpc::HistoryUnsupported => self.on_history_unsupported(sender),
+            // Each of these reports holds the sender's summary and its membership.
             Rpc::HistoryResponse(report)
             | Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report) => self.on_history_summary(sender, report),
@@ -183,7 +178,7 @@ impl Group {
     /// any incarnation, or once the replica has both a lineage and a committed entry.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_quarantined() {
-            return false; // Such a replica neither follows nor votes.
+            return false; // Such a replica may have lost votes or entries, so it neither follows nor votes.
         }
         if is_from_leader(rpc) {
             return !self.is_verified_leader(sender);

@@ -6,11 +6,11 @@
 //! The preferred leader therefore requests a leadership transfer when it is back. The leader waits until that replica has caught
 //! up, because a transfer blocks writes until its target has the whole log.
 //!
-//! A leader may also transfer the leadership for other reasons, such as an operator's request or a full disk. It then does not
-//! request the leadership back, because that reason may still apply.
+//! A node that leads too many groups also offers some to other voters (`shard/leader_balance.rs`). The offer is a
+//! [`Rpc::LeadershipOffer`]. The voter accepts it with a [`Rpc::LeadershipRequest`], the same message that a preferred leader sends.
 //!
-//! A node that leads too many groups offers some to other voters (`shard/leader_balance.rs`). The offer is a
-//! [`Rpc::LeadershipOffer`], and the voter accepts it with a [`Rpc::LeadershipRequest`].
+//! A leader may transfer the leadership for reasons other than placement, such as an operator's request or a full disk. It then does
+//! not request the leadership back, because that reason may still apply.
 
 use rand::seq::IndexedRandom;
 
@@ -46,8 +46,8 @@ impl Group {
         self.transferred_away_in = Term::ZERO;
     }
 
-    /// Whether this replica has transferred the leadership away since its start, or since [`Self::clear_transfer_record`].
-    /// A transfer for placement, which a `LeadershipRequest` begins, does not count.
+    /// Whether this replica has transferred the leadership away for a reason other than placement. A restart resets the result, and so
+    /// does [`Self::clear_transfer_record`].
     pub(crate) fn has_transferred_leadership(&self) -> bool {
         self.transferred_away_in != Term::ZERO
     }
@@ -96,8 +96,8 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // `recent_last_indexes` holds the leader's two latest samples of its last log index. `WITNESS_DELAY_TICKS` is the interval
-        // between samples. It has that name because replication to witnesses uses the same samples.
+        // The leader samples its last log index every `WITNESS_DELAY_TICKS`, and keeps two samples in `recent_last_indexes`. The
+        // constant is named after another use of those samples.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         // Under constant writes, a peer may never get near the commit index. It therefore also counts as caught up if it holds

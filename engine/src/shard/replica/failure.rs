@@ -1,4 +1,8 @@
 //! Fails the requests that wait for a replica when it stops, for example because it is deleted or because the node's log has failed.
+//!
+//! The responses go into `turn.out`, the output of the current iteration of the replica's event loop (its *shard*). That output has
+//! separate lists for failed proposals (`refused`), for reads (`reads`), and for administrative requests (`answers`).
+//! The replica's `transitions` hold its unfinished operations, such as membership changes, joins and leaves.
 
 use super::Replica;
 use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
@@ -9,9 +13,9 @@ use crate::shard::turn::Turn;
 use crate::traits::LogError;
 
 impl<P, R> Replica<P, R> {
-    /// Fails all waiting proposals, reads and membership changes.
+    /// Fails all waiting proposals, reads and membership changes. The reads get `error`, and the proposals get an unknown outcome.
     pub(in crate::shard) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
-        self.held_proposals = None;
+        self.held_proposals = None; // not passed to Raft yet; `fail_proposals` responds to their clients too
         let latest_arrival_tick = u64::MAX; // selects all proposals
         self.fail_proposals(turn, latest_arrival_tick);
         let out = &mut turn.out;
@@ -35,6 +39,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.
+    /// The `Fenced` errors report that this node has stopped serving.
     pub(in crate::shard) fn on_fatal_error(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, transitions) = (&mut turn.out, self.transitions());

@@ -1,10 +1,11 @@
 //! Tracks the proposals of clients until the leader has assigned their log indexes. The worker that applies entries then takes over.
 //!
 //! The **core**, a replica's Raft logic, knows a proposal only by its request number. This module maps that number to the **waiter**
-//! (`P`), the handle through which the client gets its response. A failed proposal goes to `turn.out.refused`, even if its outcome is
-//! unknown.
+//! (`P`), the handle through which the client gets its response.
 //!
-//! A **witness** is a voter without data. It refuses all proposals, and its error names the members that have the data.
+//! A **shard** is the event loop that runs many replicas, and `turn.out` collects their output. A failed proposal goes to
+//! `turn.out.refused`, even if its outcome is unknown. A replica's `transitions` hold its other unfinished operations, such
+//! as membership changes.
 
 use bytes::Bytes;
 
@@ -52,6 +53,7 @@ impl<P, R> Replica<P, R> {
 
     /// Returns the reason why this replica cannot accept a proposal now, if any.
     fn propose_error(&self, turn: &Turn<P, R>) -> Option<ProposeError> {
+        // A witness is a voter without data. It refuses all proposals, and its error names the members that have the data.
         if let Some(members) = self.data_members_if_witness() {
             return Some(ProposeError::Witness(members));
         }
@@ -88,7 +90,7 @@ impl<P, R> Replica<P, R> {
         };
         let (from, count) = (envelope.from, payloads.len());
         (self.raft).refuse_forwarded(from, *first_request, count, reason);
-        self.mark_dirty(turn);
+        self.mark_dirty(turn); // makes the shard collect the refusal from the core, and send it
         true
     }
 
@@ -113,10 +115,9 @@ impl<P, R> Replica<P, R> {
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
-                    // The change normally waits until its entry is applied, and `completed` is `None`. In two cases, `completed` is a
-                    // change whose caller gets its response at once:
-                    // - An earlier change was waiting at the same index, and `appended` replaces it.
-                    // - The leader's decision arrives so late that the replica is past the entry. `completed` is then `appended` itself.
+                    // The caller normally waits until the entry is applied. `completed` is a change whose caller stops waiting at once:
+                    // - An earlier change at the same index, which `appended` has replaced.
+                    // - `appended` itself, if the leader's decision has arrived after the replica began to apply the entry.
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers

@@ -6,7 +6,8 @@
 //! A state that becomes corrupt must be rebuilt from a snapshot. A replica that saves by flushes gets that snapshot from a peer. A
 //! replica that has no such peer, or cannot flush, keeps a snapshot file of its own for this purpose. That file is its **fallback**.
 //!
-//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it.
+//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it. `turn`
+//! holds the state that all replicas of one event loop share, such as the settings.
 
 use crate::shard::Shard;
 use crate::shard::replica::Replica;
@@ -40,11 +41,12 @@ impl<P, R> Replica<P, R> {
                 return self.start_reserved_snapshot(turn);
             }
             if !self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) {
-                self.snapshots.min_index_for_peer = Index::ZERO; // the peer is silent; the core asks again when it responds
+                self.snapshots.min_index_for_peer = Index::ZERO; // drops a silent peer's request; Raft renews it when the peer responds
             }
         }
         // No snapshot for a peer has started, so the replica saves for its own needs: by a flush if it can, and else by a new fallback.
         if is_flush_due {
+            // The flush also deletes the snapshot files before the given index.
             self.start_flush(turn, self.oldest_useful_snapshot_index());
         } else if is_compaction_due || self.lacks_fallback() {
             let has_started = self.start_fallback_snapshot(turn);
@@ -84,9 +86,8 @@ impl<P, R> Replica<P, R> {
     /// when the disk is almost full.
     fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // `account` tracks the disk's free space. Each priority of work has a `floor`: the space that such work must leave free. The
-        // usual floors are 576 MiB for spare files and 320 MiB for client writes (`Puts`). The disk then counts as almost full when
-        // client writes have less than the difference, 256 MiB, left.
+        // The disk counts as almost full when less than `margin`, usually 256 MiB, is left for client writes (`Puts`). `account` tracks
+        // the free space. A `floor` is the space that one kind of work must leave free: usually 576 MiB for `Spare`, 320 MiB for `Puts`.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         let is_disk_almost_full = || !account.fits(Priority::Puts, margin);
         if turn.is_state_persistent && (self.lacks_fallback() || is_disk_almost_full()) {
@@ -122,11 +123,10 @@ impl<P, R> Replica<P, R> {
             || would_cover_unreadable
     }
 
-    /// Whether another voter stores the data too. A replica without such a peer always creates snapshot files, because they are
-    /// the only way to repair its state.
+    /// Whether another voter stores the data too. A replica without such a peer needs a fallback.
     pub(in crate::shard) fn has_other_data_voter(&self) -> bool {
         let configuration = self.raft.configuration();
-        // The halves are the two voter sets of a joint configuration. `may_lead` is true for each voter except a witness.
+        // The halves are the two voter sets of a joint configuration. `may_lead` is true for each voter that stores data.
         let mut others = configuration.halves().into_iter().flatten();
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
     }

@@ -1,7 +1,13 @@
-//! The checks in progress: the requests for summaries, and the messages that wait for the responses.
+//! Holds back a peer's messages while the replica checks that peer's log.
 //!
-//! A **summary** describes a peer's log. A message from a peer whose history is not checked yet is **deferred** until that peer's
-//! summary arrives.
+//! A group that was bootstrapped twice, or restored from old disks, can have two logs with different entries at the same index and term.
+//! A replica therefore runs a **history check** before it follows a leader, and before some of its votes:
+//!
+//! 1. `defer_until_checked` holds back (**defers**) the peer's message, and requests a **summary** of the peer's log.
+//! 2. The summary arrives, and `verdict.rs` compares it with the replica's own log. A leader whose log fits is **verified**.
+//! 3. `take_deferred` and `handle_deferred` pass the deferred messages on to Raft.
+//!
+//! A node's **incarnation** is the random id of its data directory.
 
 use super::is_from_leader;
 use crate::raft::Group;
@@ -33,8 +39,8 @@ impl Group {
         }
     }
 
-    /// Requests a peer's summary, unless a request of this tick is still unanswered. A node with incarnation 0 requests none, because
-    /// that value disables the history check.
+    /// Requests a peer's summary, unless a request of this tick is still unanswered. Incarnation 0 disables the history check, so a
+    /// node with that value requests nothing.
     pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
         if self.incarnation == 0 || self.history.touch_pending().requested_peers.contains(&peer) {
             return;
@@ -46,7 +52,7 @@ impl Group {
 
     /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
     ///
-    /// A strict limit of one request per tick could block elections:
+    /// Without that second request, elections could be blocked:
     ///
     /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
     /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
@@ -74,8 +80,10 @@ impl Group {
         }
     }
 
-    /// Discards the result of a node's check, and its deferred messages. The node has become a rival, or its connection has ended.
-    /// Its next connection may come from another copy of its disk.
+    /// Discards the result of a node's check, and its deferred messages. This is needed in two cases:
+    ///
+    /// - A summary has shown that the node's log contradicts this replica's.
+    /// - The node's connection has ended. Its next connection may come from another copy of its disk.
     pub(in crate::raft) fn discard_history_checks(&mut self, node: NodeId) {
         if self.leader == Some(node) {
             self.history.verified_term_and_incarnation = None;

@@ -1,6 +1,7 @@
 //! The configuration changes with which a leader records the members' incarnations.
 //!
-//! A node's **incarnation** is the random id of its data directory.
+//! A node's **incarnation** is the random id of its data directory. Once the membership records that id, the group can detect that the
+//! node has lost its disk, and with it its votes and entries. Incarnation 0 means that the node has none.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +10,16 @@ use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 impl Group {
-    /// Returns a copy of the change. If the change adds a member, the copy also records this leader's incarnation, unless that one
-    /// is already recorded. Without this rule:
+    /// Returns a copy of the change. If the change adds a member, the copy also records this leader's incarnation, unless the
+    /// membership has it already.
     ///
-    /// 1. A group with one initial member adds others in its first tick, before it has recorded any incarnation.
-    /// 2. The initial member is restored from an earlier copy of its disk, in which it is the only member.
-    /// 3. The restored member would step down for peers that have its incarnation on record, because that record proves that its
-    ///    group has grown (`conflict.rs`). The other members have no such record, so the restored member leads alone again.
+    /// That record protects a group whose only initial member, node A, is later restored from an earlier copy of its disk. The copy
+    /// lists A as the only member. A steps down when it finds its own incarnation in a peer's membership, because that proves that the
+    /// group has grown since the copy was made (`conflict.rs`). Without the record:
+    ///
+    /// 1. A adds node B in its first tick, before it has recorded any incarnation.
+    /// 2. A is restored from a copy that precedes the addition.
+    /// 3. B's membership lacks A's incarnation, so A leads alone again.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let adds_member = |item: &Change| !self.configuration.contains(item.node());
         let mut change = change.clone();
@@ -25,9 +29,10 @@ impl Group {
         change
     }
 
-    /// Appends a change that records the missing incarnations.
+    /// Appends a change that records the incarnations that the membership lacks. Called at each tick of a leader.
     ///
-    /// The leader does so as soon as it knows all of them. Until then, it records the known ones once in each election timeout.
+    /// The leader learns a peer's incarnation from that peer's responses. It appends the change as soon as it knows all missing
+    /// incarnations. Until then, it records the known ones once in each election timeout.
     pub(in crate::raft) fn record_incarnations(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;

@@ -1,4 +1,6 @@
-//! The deletion of a removed replica. A **removal notice** is a peer's report of a membership that lacks the replica.
+//! Decides when a removed replica may be deleted (`maybe_finish_removal`), and whether its data needs a backup (`may_hold_last_copy`).
+//!
+//! A replica learns of its removal from **removal notices**: messages in which peers report a membership that lacks the replica.
 //!
 //! A removed replica keeps responding to its peers until it may be deleted. Otherwise:
 //!
@@ -9,6 +11,14 @@
 //! The replica may be deleted when a quorum of the remaining members has sent notices with the same, newest configuration. These
 //! members have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no
 //! data is lost.
+//!
+//! Three other kinds of removal may lose data:
+//!
+//! - In a **quorum recovery**, an operator forces a minority of the group to continue alone. Each recovery raises the term by a large,
+//!   fixed amount, so `recovery_count` can derive the number of past recoveries from a term.
+//! - A **quarantined** replica may have lost votes or entries, and asks for its own removal.
+//! - A node whose disk was replaced has a new **incarnation**, the random id of its data directory. The membership still records the
+//!   old one, and the node's replica leaves in order to join again. `report_of_other_incarnation` is `Some` once a notice shows that.
 
 use super::{PeerLog, RemovalNotices};
 use crate::raft::extensions::recovery::recovery_count;
@@ -16,10 +26,10 @@ use crate::raft::{Group, Role};
 use crate::types::{Index, Term};
 
 impl Group {
-    /// Whether a [quorum recovery](crate::raft::extensions::recovery) lies between this replica's last entry and the term of the
-    /// removal notices.
+    /// Whether a [quorum recovery](crate::raft::extensions::recovery) took place between the term of this replica's last entry and the
+    /// term of the removal notices. The senders of the notices may then lack some of this replica's entries.
     ///
-    /// The senders of the notices may then lack some of its entries. The result is always false for a joining or quarantined replica.
+    /// The result is always false for a quarantined replica, and for a new one that waits for its first snapshot (`is_joining`).
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
         let spans_recovery = |notices: &RemovalNotices| {
             recovery_count(notices.term) != recovery_count(self.log.last_term())
@@ -37,8 +47,8 @@ impl Group {
     /// The result depends on the reason for the removal:
     /// - An ordinary removal loses no data.
     /// - A quorum recovery may always lose some.
-    /// - A quarantined or wiped replica leaves on its own initiative. Its data is safe only if the reports of a quorum show that their
-    ///   senders have its committed entries.
+    /// - A replica that is quarantined, or has a new incarnation, leaves on its own initiative. Its data is safe only if the notices of
+    ///   a quorum show that their senders have its committed entries.
     pub(crate) fn may_hold_last_copy(&self) -> bool {
         let Some(notices) = self.lifecycle.removal_notices() else {
             return false;
@@ -47,7 +57,7 @@ impl Group {
         let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
         if is_log_empty || has_lost_term {
             // The log is empty or damaged, so only the state machine of a quarantined replica may still have data. That data is at
-            // risk if a quorum recovery lies between the replica's term and that of the notices.
+            // risk if a quorum recovery took place between the replica's term and that of the notices.
             let has_term_to_compare = self.term() > Term::ZERO;
             return self.is_quarantined()
                 && has_term_to_compare
@@ -63,8 +73,8 @@ impl Group {
 
     /// Requests the replica's deletion once a quorum has reported the removal.
     ///
-    /// If the group has recorded another incarnation of this node, the replica only steps down. The node deletes such a replica
-    /// later, when it joins the group again.
+    /// If the group has recorded another incarnation of this node, the replica only steps down. Such a replica is deleted later, when
+    /// its node joins the group again.
     pub(super) fn maybe_finish_removal(&mut self) {
         if self.report_of_other_incarnation().is_some() {
             return self.end_campaign_or_leadership();
