@@ -6,8 +6,6 @@
 //! Each shard has one thread for its turns, and one that applies committed entries. A few more threads serve all shards: they
 //! write and restore snapshots, read old entries from the log, and call [`StateMachine::on_time`].
 //!
-//! An idle group is *quiesced*: its replicas pause their heartbeats and election timers until a *wake-up* message restarts them.
-//!
 //! This file has the host's state, and the functions that pass an input to a shard. The main parts are:
 //!
 //! - `lifecycle` starts and stops the host.
@@ -77,7 +75,7 @@ type ShardMailbox<M> = Mailbox<ShardInput<Proposal<M>, Read>>;
 /// A callback through which a shard responds to a request.
 type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
-/// A request to a shard that has no response and can wait for the shard's next tick.
+/// A request that needs no response, and can wait for its shard's next tick.
 enum TickTask {
     /// Compacts a group's log down to this number of applied entries. See [`Host::shorten_log`].
     ShortenLog(GroupId, u64),

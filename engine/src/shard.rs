@@ -118,10 +118,10 @@ pub struct Shard<P, R> {
     orphan_snapshots: BTreeMap<GroupId, OrphanSnapshots>,
     /// Groups that this node has left, each with its last hard state and the membership that removed the node.
     left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
-    /// The writes that the next turn reports to their cores as durable, as `(group, write number)`. They have no data of their own,
-    /// and `submit_batch` has found no earlier batch for them to wait for.
+    /// The `(group, write number)` pairs that the next turn reports to their cores as durable. `submit_batch` puts a pair here if its
+    /// turn has no data to write, and no batch is in flight.
     writes_without_batch: Vec<(GroupId, u64)>,
-    /// The snapshots that the next turn restores, because `submit_batch` has found no batch for them to wait for.
+    /// The snapshots that the next turn restores. Like `writes_without_batch`, they have no batch to wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The move of a group to another shard, if one is in progress.
     moving: Option<PendingMove<P, R>>,
@@ -214,7 +214,7 @@ impl<P, R> Shard<P, R> {
         self.turn.supervision = supervision;
     }
 
-    /// Whether a message of the previous turn may be delayed, because no client waits for it.
+    /// Whether the transport may delay a message that the last turn has returned. It may if no client waits for that message.
     #[doc(hidden)]
     pub fn may_defer(&self, envelope: &Envelope) -> bool {
         let replica = self.groups.get(&envelope.group);

@@ -11,7 +11,7 @@
 //! batch of segment 6 is torn, and is discarded. Segment 6 is the active one.
 //!
 //! After corruption, an operator can run a *repair* ([`crate::repair_file`]). It records the corrupt regions as *holes*, which
-//! recovery skips. It also *quarantines* the affected groups, which discards their entries so that they get them from their peers.
+//! recovery skips. It also *quarantines* the affected groups: their entries are discarded, and must come from their peers again.
 //!
 //! # Steps
 //!

@@ -7,6 +7,8 @@
 //!   costs the writer no I/O.
 //! - A *spare*, named `spare-N.seg`, becomes the segment after that.
 //!
+//! The code is divided as follows:
+//!
 //! | Module | Subject |
 //! |---|---|
 //! | This one | The shared state, the background thread's round of work ([`Reserve::turn`]), and the signals to that thread |
@@ -114,9 +116,9 @@ pub(crate) struct Reserve {
     pool: Mutex<FilePool>,
     /// Wakes the background thread.
     work_signal: Condvar,
-    /// The last result of [`Self::refresh_space`].
+    /// Whether the log had space for new entries at the last call of [`Self::refresh_space`].
     had_space: AtomicBool,
-    /// Whether the last round failed to prepare a file, although the account had space for it.
+    /// Whether the last round failed to prepare a file, although `account` showed enough free space.
     creation_failed: AtomicBool,
 }
 

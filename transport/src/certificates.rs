@@ -6,6 +6,8 @@
 //! An endpoint has up to four files: its certificate, its key, the certificate authorities (CAs) that it trusts, and their certificate
 //! revocation lists (CRLs). The code calls a CA an *authority*, and a CRL a *list*.
 //!
+//! The submodules are:
+//!
 //! | Part | Content |
 //! |---|---|
 //! | `renewal` | [`Renewed`], the entry point, which runs the reloads |

@@ -87,8 +87,8 @@ impl<P> ApplyState<P> {
     ///   entry before the leader's response tells it the index.
     /// - Its term is older than that of the last applied entry. It can never commit, and fails as `Replaced`.
     ///
-    /// Otherwise the proposal waits. Any proposals that already wait at or above its index fail, because a new leader has overwritten
-    /// their entries. Their outcome is `Unknown`, not `Replaced`: a later leader could still commit those entries from another replica.
+    /// Otherwise the proposal waits. If other proposals already wait at or above its index, a new leader has overwritten their entries,
+    /// so they fail. Their outcome is `Unknown`, not `Replaced`: a later leader could still commit those entries from another replica.
     pub(super) fn add_waiter<O>(
         &mut self,
         proposal: WaitingProposal<P>,

@@ -1,18 +1,15 @@
-//! Encodes a summary of a replica's log, and carries it in a [`Membership`].
+//! Stores and sends a [`HistorySummary`] inside a [`Membership`], so that earlier releases can still decode the data.
 //!
-//! Two logs can have different entries at the same index and term, for example if a group was created twice. To detect that, each
-//! leader draws a random number for its term. A **mark** records that number, with the term and its position in the log. A
-//! [`HistorySummary`] has a replica's commit index and the marks of its recent terms (its **lineage**).
-//! [`crate::raft::extensions::lineage`] explains how replicas compare summaries.
+//! Two logs can have different entries at the same index and term, for example if a group was created twice. Replicas detect that
+//! by comparing summaries of their logs ([`crate::raft::extensions::lineage`]). A summary has the replica's commit index, and a
+//! **mark** for each recent term: the term, its first index, the previous term, and a random number that its leader has drawn.
 //!
-//! A summary has two destinations:
+//! A summary is stored in the group's metadata on disk, and is sent to peers in `Message::Removed`. Neither encoding can gain a
+//! field without breaking earlier releases, but both contain a membership. The summary therefore travels with that membership:
 //!
-//! - The group's metadata in the log.
-//! - The peers. It is sent in `Message::Removed`, which despite its name is the general report of a replica's membership.
-//!
-//! Earlier releases must be able to read both, so neither encoding can gain a field. Both contain a membership, however. The summary
-//! is therefore attached to that membership, and is detached after decoding. It is encoded as a [note](super::notes): an optional
-//! field of the membership, which earlier releases skip.
+//! 1. `Membership::with_history_summary` attaches the summary.
+//! 2. The membership's encoder adds it as a [note](super::notes): an optional text field, which earlier releases skip.
+//! 3. After decoding, `Membership::take_history_summary` detaches it.
 //!
 //! The note's text is hexadecimal numbers, separated by spaces: a head of six numbers, and then four for each mark.
 
@@ -65,8 +62,8 @@ impl AttachedSummary {
 impl Membership {
     /// Attaches a summary.
     ///
-    /// The summary is stored inside the field `formats`, although it is unrelated to the command versions there. A new private field
-    /// in `Membership` itself would break the public API.
+    /// A new private field in `Membership` itself would break the public API. The summary is therefore kept inside the existing field
+    /// `formats`, whose other contents are unrelated to it.
     pub(crate) fn with_history_summary(mut self, summary: HistorySummary) -> Self {
         self.formats.history_summary.summary = Some(Box::new(summary));
         self
@@ -100,7 +97,7 @@ impl HistorySummary {
             self.lineage.founding.map_or(u64::MAX, u64::from),
             commit_index.0,
             commit_term.0,
-            // Whether the sender is the leader.
+            // Whether the replica that sends the summary is the leader.
             u64::from(self.leads),
             // The nonce of the request to which the summary responds, or 0.
             self.nonce,

@@ -28,8 +28,8 @@ const HEARTBEAT_RESPONSE_TICKS: u32 = 3;
 /// The number of polls after which the unfinished transfers are started again.
 const POLLS_PER_ATTEMPT: u32 = 50;
 
-/// The reason for keeping a leadership when no voter is reachable. It may be temporary, because a single dropped message makes a
-/// follower look unreachable.
+/// The reason for keeping a leadership when no voter is reachable. This condition may be temporary, because a single dropped message
+/// makes a follower look unreachable.
 const NO_REACHABLE_VOTER: &str = "no other voter with data can be reached";
 
 /// The progress of a hand-over for one group that this node still leads.
@@ -111,8 +111,8 @@ impl<M: StateMachine> Host<M> {
         let mut still_led: BTreeMap<GroupId, Transfer> = BTreeMap::new();
         let mut initially_led_count: Option<usize> = None;
         let mut polls_in_attempt = 0;
-        // An empty list makes `status` return all groups, which is a *full scan*. Only the first and the final polls do that, because
-        // scanning ten thousand groups 50 times a second is too expensive. The other polls cover the groups that this node still leads.
+        // With an empty list, `status` returns all groups: a *full scan*. Scanning ten thousand groups 50 times a second is too
+        // expensive, so only the first and the final polls do so. The other polls list the groups that this node still leads.
         let mut groups_to_poll = Vec::new();
         let mut has_waited_for_heartbeats = false;
         let no_reachable_voter = Transfer::Impossible(NO_REACHABLE_VOTER);

@@ -4,7 +4,7 @@
 //!
 //! 1. The group's shard (the event loop that runs it) finds that a snapshot is due, and queues [`SnapshotWork::Begin`].
 //! 2. A free snapshot thread takes that item, asks the shard for the view, and waits.
-//! 3. The shard *reserves* the waiting thread, so that it gets only one view, and instructs the worker that applies the group's entries.
+//! 3. The shard *reserves* the waiting thread, which must get only one view. It then asks the worker that applies the group's entries.
 //! 4. That worker takes the view between two entries, and passes it in a `SnapshotTask::Save` to the waiting thread, which writes it.
 //!
 //! The view is taken this late because it can keep old data of all groups in memory. If views were taken in step 1:
@@ -61,8 +61,8 @@ struct ViewRequest {
 
 /// The snapshot work of all shards.
 pub(super) struct SnapshotQueues {
-    /// Work whose group's size has not been checked yet. `small.rs` runs the work of small groups on separate threads, and moves
-    /// the rest to `large`.
+    /// The work that is not sorted by size yet. The threads of `small.rs` take it: they run the work of groups with small snapshots
+    /// themselves, and move the rest to `large`.
     unclassified: TaskQueue<SnapshotWork>,
     /// The work of all groups that are not small, for the regular snapshot threads.
     large: TaskQueue<SnapshotWork>,

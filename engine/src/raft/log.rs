@@ -11,7 +11,7 @@
 //!
 //! This type writes nothing itself. It collects its changes, and the caller takes them for the **next write** to storage.
 //!
-//! This file has the state, the indexes and the terms.
+//! This file has the state, the indexes and the terms. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -107,15 +107,16 @@ pub struct RaftLog {
     apply_rule: ApplyRule,
     /// The last index and the size in bytes of each batch of entries that is queued for the state machine.
     apply_batches: SmallQueue<(Index, usize)>,
-    /// The unapplied configuration changes, except for those in unscanned entries.
+    /// The unapplied configuration changes, except for those that `scan` has not found yet.
     conf_changes: VecDeque<(Index, ConfChange)>,
     /// The progress of the search for configuration changes in the entries from before the restart.
     scan: Scan,
-    /// The number of truncations and snapshot installations.
+    /// The number of truncations and snapshot installations. If it changes during a read from storage, that read may be stale.
     rewrites: u64,
 }
 
-/// The bounds of the *unscanned* entries: the unapplied ones after `last_scanned` and up to `end`.
+/// The progress of the search for configuration changes after a restart. The unapplied entries after `last_scanned` and up to `end`
+/// are *unscanned*: they must still be read from storage and searched.
 #[derive(Debug, Default)]
 struct Scan {
     last_scanned: Index,

@@ -16,9 +16,9 @@
 //!
 //! # Follower reads
 //!
-//! A follower requests the read index from the leader. The follower sends that request after its read has begun. A request with the
-//! leader's term therefore proves the same as an echo: the follower knew no newer term at that time. No round is needed if that
-//! follower and the leader are a quorum, as in a group of three.
+//! A follower requests the read index from the leader, after its read has begun. If the request has the leader's term, the follower
+//! knew no newer term at that time, which is what an echo would prove. No round is therefore needed if that follower and the leader
+//! are a quorum, as in a group of three.
 //!
 //! # Leases
 //!
@@ -59,9 +59,9 @@ pub enum ReadMode {
     Index,
     /// A lease confirms it without a round (thesis §6.4.1). Reads can be stale if clocks drift more than `drift_ticks` allows.
     ///
-    /// The lease lasts `election_ticks - drift_ticks` ticks on the leader's clock. It must end before a follower's promise not to vote
-    /// does, which lasts at least `election_ticks - 1` ticks on that follower's clock. With 10 election ticks and 2 drift ticks, the
-    /// leader's clock must thus advance by 8 ticks while a follower's clock advances by 9.
+    /// The lease lasts `election_ticks - drift_ticks` ticks on the leader's clock. A follower's promise not to vote lasts at least
+    /// `election_ticks - 1` ticks on that follower's clock. The lease must end first. With 10 election ticks and 2 drift ticks, the
+    /// leader's clock must thus advance by at least 8 ticks while a follower's clock advances by 9.
     ///
     /// This mode needs `check_quorum`. Keeping the promises also slows down elections in two cases:
     /// - A report that the leader's node is down does not shorten the election timeout.
@@ -189,7 +189,7 @@ impl ReadRounds {
     /// Whether the group may quiesce as far as this peer is concerned. Both of these conditions must hold:
     ///
     /// - No round is open.
-    /// - The peer has echoed a round that was sent after the latest activity. If none was sent since, it has echoed the last round.
+    /// - The peer has echoed a round that was sent after the latest activity. If no such round exists, an echo of the last one suffices.
     ///
     /// The newest round is not required: if a round trip exceeds the heartbeat interval, a newer round always starts before the echo.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {

@@ -5,14 +5,14 @@
 //! effect when they are applied, and not when they are appended.
 //!
 //! A [`Membership`] lists the members with their roles and addresses. A [`Configuration`] is derived from it, and has only the sets
-//! of node ids that Raft needs. A change with an empty list of `changes` ends a joint configuration.
+//! of node ids that Raft needs. A [`ConfChange`] whose list `changes` is empty ends a joint configuration.
 //!
 //! Two features add rules that the thesis does not have:
 //!
 //! - A **quorum recovery** shrinks a group that has lost its quorum to the members that an operator has named, its **survivors**. The
 //!   field `leader.survivors` is set only during a recovery.
-//! - A new voter may vote only after it has obtained a **barrier**: the group's commit index, confirmed by a quorum. The voter then refuses
-//!   candidates that have not reached that index.
+//! - A joining replica has an empty log, so it could help to elect a candidate that lacks committed entries. It therefore votes only after
+//!   it has obtained a **barrier**: the group's commit index, confirmed by a quorum. It refuses candidates that are behind that index.
 
 use std::sync::Arc;
 
@@ -54,8 +54,10 @@ impl Group {
         }
     }
 
-    /// Appends a configuration change, or an empty command in its place if the change is not allowed now. The proposer, which may be a
-    /// follower, sees from the entry at the returned index whether the change was accepted. An error means that nothing was appended.
+    /// Appends a configuration change, and returns its index. An error means that nothing was appended.
+    ///
+    /// If the change is not allowed now, an empty command is appended in its place. The proposer, which may be a follower, thus learns
+    /// the outcome from the entry at the returned index.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.change_refusal(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
@@ -232,15 +234,14 @@ impl Group {
 
     /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
-        // A membership also stores digests of the group's initial members (`founders`). They are carried over if the new one lacks
-        // them.
+        // A membership also identifies the group's initial members (`founders`). That record is carried over if the new one lacks it.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         if self.configuration.contains(self.node) {
             self.is_witness = self.configuration.witnesses.contains(&self.node);
         }
-        // `applied_conf_index` is the index of the last processed change, and can decrease here. A replica that was removed and added again
-        // may get a snapshot from before its removal. It then applies the later changes from the log.
+        // `applied_conf_index` is the index of the last processed change. It can decrease here, because a replica that was removed and
+        // added again may get a snapshot from before its removal. That replica then applies the later changes from the log.
         self.applied_conf_index = membership.index;
         self.membership = Arc::new(membership);
         self.format.retry_ticks = 0; // if this node's format is still unrecorded, it may be announced again at once
@@ -273,8 +274,8 @@ impl Group {
         leader.schedule_for_all(Wanted::Entries);
         // A leadership transfer in progress is cancelled in two cases:
         // - Its target has lost its vote.
-        // - Its target has requested the transfer itself, and is not the preferred leader of the new membership. Each group prefers
-        //   one voter (`first_candidate`), so that leaders spread evenly over the nodes.
+        // - Its target has requested the transfer itself, and the new membership prefers another leader. Each group prefers one voter
+        //   (`first_candidate`), so that leaders spread evenly over the nodes.
         let preferred = self.membership.first_candidate(self.id.0);
         let is_requested_by_target = leader.preferred_transferee.is_some();
         (leader.transferee).take_if(|to| {

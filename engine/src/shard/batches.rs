@@ -1,9 +1,11 @@
 //! Merges the log writes of one turn into a **batch**, and holds back the work that depends on them until that batch is durable.
 //!
-//! A **turn** is one iteration of the shard's loop. A batch is identified by its sequence number, the **ticket**.
+//! A shard is an event loop that runs many replicas, and a **turn** is one iteration of that loop. A replica's Raft logic, its **core**,
+//! does no I/O. It returns **effects** instead, such as log writes and messages. A batch passes through three functions:
 //!
-//! 1. `collect_effects` takes the output of each **dirty** replica, which is one whose Raft logic (its **core**) may have output.
-//! 2. `submit_batch` returns the writes to the shard's caller, which appends them to the log.
+//! 1. `collect_effects` takes the effects of each **dirty** replica, which is one that may have any.
+//! 2. `submit_batch` returns the writes to the shard's caller, which appends them to the log. The batch is then **in flight**, and is
+//!    identified by its sequence number, the **ticket**.
 //! 3. `on_durable` releases the waiting work in a later turn.
 
 use std::collections::BTreeMap;
@@ -24,12 +26,12 @@ pub(super) struct BatchInFlight {
     pub(super) ticket: u64,
     /// The tick in which the batch was submitted to the log.
     pub(super) queued_at: u64,
-    /// The cores to notify when the batch is durable, as `(group, write number)`. Each core numbers its own writes, independently of
-    /// tickets. The data to write is not kept here.
+    /// The notifications to deliver when the batch is durable, as `(group, write number)`. Each tells a core that one of its writes has
+    /// completed. A core numbers its own writes, independently of tickets. The written data is not kept here.
     pub(super) writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     pub(super) messages: Vec<Envelope>,
-    /// Callbacks of the calls to bootstrap (create) a group that the batch completes.
+    /// The callbacks of bootstrap calls, which create a group. They report success once the batch is durable.
     pub(super) replies: Vec<BootstrapReply>,
     /// Groups whose new description (metadata such as the membership) is in the batch.
     pub(super) descriptions: Vec<GroupId>,
@@ -40,7 +42,7 @@ pub(super) struct BatchInFlight {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Runs the queued steps, collects the effects of all dirty replicas, and merges their writes into one batch.
+    /// Passes the queued inputs (*steps*) to their replicas, collects the effects of all dirty replicas, and submits one batch.
     pub(super) fn collect_effects(&mut self) {
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
@@ -60,7 +62,7 @@ impl<P, R> Shard<P, R> {
         }
         let mut writes = MergedWrites::new(meta_writes);
         for group in std::mem::take(&mut self.turn.dirty) {
-            // A visit has no input. It only collects the replica's effects.
+            // A visit is a step without an input. It only collects the replica's effects.
             self.queue.push(group, Step::Visit);
         }
         let mut in_flight = std::mem::take(&mut self.in_flight);
@@ -129,7 +131,7 @@ impl<P, R> Shard<P, R> {
             for (group, number) in batch.writes.drain(..) {
                 self.queue.push(group, Step::Durable(number));
             }
-            // Descriptions and installs are handled below without the run queue, and must not overtake the queued steps.
+            // Descriptions and installs are passed to their replicas directly, so the steps that are still queued must run first.
             if !batch.descriptions.is_empty() || !batch.installs.is_empty() {
                 self.run_steps();
             }

@@ -37,14 +37,14 @@ use crate::types::{GroupId, Index, Moment, NodeId};
 /// The state that all replicas of a shard share. `P` and `R` are the handles of clients that wait for a proposal and for a read.
 pub(super) struct Turn<P, R> {
     pub config: Config,
-    /// The Raft limits, which are the same for all groups.
+    /// The settings of the cores, which are the same for all groups.
     pub limits: Arc<Limits>,
     pub log: Arc<dyn Log>,
     /// Whether the state machine's flushed state survives a restart.
     pub is_state_persistent: bool,
     /// Asks the state machine for the estimated size of a group's snapshot.
     pub estimate_snapshot_bytes: Box<dyn Fn(GroupId) -> u64 + Send + Sync>,
-    /// Asks the state machine whether a command is internal, and carries no client data. A replica with only such commands can be
+    /// Asks the state machine whether a command is an internal one without client data. A replica with only such commands can be
     /// deleted without loss.
     pub has_no_client_data: Box<dyn Fn(&Bytes) -> bool + Send + Sync>,
     /// The number of ticks since the shard was created.
@@ -107,7 +107,7 @@ pub(super) struct Turn<P, R> {
     pub groups_to_sweep: BTreeSet<GroupId>,
     /// The node's limits on the entries and snapshot files that are kept for peers.
     pub peer_budget: Arc<PeerBudget>,
-    /// The node's count of refused disk space reservations, as read at the last sweep. An increase since then means that space is low.
+    /// How many requests for disk space the node had refused at the last sweep. An increase since then means that space is low.
     pub space_refusals_seen: u64,
     /// The state that is shared with the node's control plane, which is the layer that manages its groups.
     pub supervision: Arc<Supervision>,

@@ -1,15 +1,19 @@
-//! The moving of live records out of the *victim*, which is the oldest segment that the log still needs.
+//! Moves the live records out of the *victim*, the oldest segment (log file) that is still needed, so that its file can be freed.
 //!
-//! A record is *live* until a later one supersedes it, and is *moved* by appending it again. Entries are moved in *blocks*, which are the
-//! runs of one group's entries that were stored together. Each *turn* (one step of the compactor) plans a bounded number of moves under the
-//! log's lock, reads their blocks without that lock, and then queues them for the next batch.
+//! A record is *live* until a later one supersedes it, and is *moved* by appending it again. The in-memory *index* has the location
+//! of each live record. A group has two kinds of records:
 //!
-//! - **A move changes no group's data.** A group's *small state* (hard state, metadata and last compacted entry) is moved as one
-//!   *checkpoint* record. Each block becomes a `Moved` record, which unlike an append truncates no later entries.
-//! - **No outdated record is moved.** The in-memory *index* has the location of each live record. A move is checked against it under
-//!   the lock that orders all writes.
-//! - **An unreadable block pins its segment only until its group discards it.** The group is notified, and continues from a
-//!   snapshot that covers the block. The segment is examined again whenever its live bytes decrease.
+//! - A *block* is a run of entries that were stored together. It is moved as a `Moved` record, which truncates no later entries.
+//! - The *small state* is the hard state, the metadata and the last compacted entry. It is moved as one *checkpoint* record.
+//!
+//! The compactor works in bounded steps, called *turns*. Each turn calls two functions:
+//!
+//! 1. `plan` selects the records to move, under the lock that orders all writes.
+//! 2. `execute` reads the blocks without that lock. It then takes the lock, and queues each record that is still live for the next
+//!    *batch* (one write to the log). A move therefore never changes a group's data.
+//!
+//! An unreadable block cannot be moved. Its group is notified, and discards the block by continuing from a snapshot that covers it.
+//! The victim is examined again whenever its live bytes decrease.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +35,7 @@ const BYTES_PER_TURN: u64 = 1 << 20;
 /// compactor therefore uses smaller turns, with pauses, as long as it keeps up with the log's growth.
 const THROTTLED_BYTES: u64 = 64 << 10;
 const THROTTLED_BLOCKS: usize = 128;
-/// A throttled turn pauses at its end, and after reading for this long. Reading is slow because a group's blocks are scattered.
+/// The reading time after which a throttled turn makes an extra pause. Reading is slow because a group's blocks are scattered.
 const THROTTLED_READ_TIME: Duration = Duration::from_micros(400);
 
 /// A position in the search for the victim's live records. The search visits the groups in order, and may take many turns.
@@ -75,8 +79,10 @@ impl Plan {
 }
 
 impl Compactor {
-    /// Selects the live records to move in this turn, and advances the cursor. No older segment has live records, so a live record is
-    /// in the victim if its batch's sequence number is at most `victim_last_batch`.
+    /// Selects the live records to move in this turn, and advances the cursor.
+    ///
+    /// Batches have rising sequence numbers, and no segment before the victim has live records. A live record is therefore in the
+    /// victim if its batch's number is at most `victim_last_batch`.
     pub(super) fn plan(&mut self, state: &State, victim_last_batch: u64) -> Plan {
         let mut plan = Plan {
             victim_last_batch,
@@ -174,7 +180,7 @@ impl Compactor {
         state.is_compaction_due |= self.cursor != Cursor::START || plan.has_records();
     }
 
-    /// Tells the observer of unreadable blocks, each given as its group and its last index.
+    /// Reports unreadable blocks to the Raft engine, which is the log's `observer`. Each block is given as its group and its last index.
     fn report_unreadable(&self, blocks: Vec<(GroupId, Index)>) {
         let observer = self.shared.observer.lock().clone();
         for (group, last) in blocks {

@@ -1,18 +1,26 @@
-//! The decision whether to rewrite the *victim*, which is the oldest segment that the log still needs.
+//! The decision whether to rewrite the *victim*, which is the oldest segment (log file) that the log still needs.
 //!
-//! The victim is rewritten once the log is oversized, so an idle group never pins disk space. The log is *oversized* when it exceeds
-//! [`SPACE_FACTOR`] times its live bytes plus [`SPACE_SEGMENTS`] segments. *Live* bytes are those that no later record supersedes. An
-//! earlier rewrite would be wasted, because the oldest segment nearly always dies by itself.
+//! A record is *live* until a later one supersedes it. A *rewrite* appends the victim's live records again, so that its file can be
+//! freed. The compactor makes this decision in each *turn*, which is one bounded step of its work.
+//!
+//! The victim is rewritten only while the log is *oversized*:
+//!
+//! ```text
+//! used bytes > SPACE_FACTOR * live bytes + SPACE_SEGMENTS * segment size
+//! ```
+//!
+//! An earlier rewrite would be wasted, because nearly always all records of the oldest segment are superseded in time. Without any
+//! rewrite, one old record of an idle group would keep its segment and all later ones on disk.
 
 use super::{Compactor, SPACE_FACTOR, SPACE_SEGMENTS};
 use crate::segment::{Segment, SegmentId};
 use crate::state::State;
 
-/// A victim in which the last search for live records found unreadable blocks. No new search starts until its live bytes decrease.
+/// A victim whose rewrite has found unreadable records. The rewrite is not tried again until the victim's live bytes decrease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct UnreadableVictim {
     id: SegmentId,
-    /// The victim's live bytes at the end of that search.
+    /// The victim's live bytes at the end of that attempt.
     live_bytes: u64,
 }
 
@@ -32,7 +40,7 @@ pub(super) fn find_victim(state: &State) -> Option<&Segment> {
 }
 
 /// The progress of shrinking an oversized log. A *round* takes many turns, and rewrites each segment once. The log can still be
-/// oversized afterwards, if its blocks fill segments poorly. `Suspended` then keeps the same bytes from being moved for ever.
+/// oversized afterwards, if its records fill segments poorly. `Suspended` then keeps the same bytes from being moved for ever.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Round {
     /// The log is within its size limit.
@@ -48,7 +56,7 @@ pub(super) enum Round {
 }
 
 impl Round {
-    /// Returns the next state of a log that is oversized. `oldest` is the victim, `active` is the segment that is being written, and
+    /// Returns the next state, given that the log is oversized. `oldest` is the victim, `active` is the segment that is being written, and
     /// `live` is the log's live bytes.
     fn next(self, oldest: SegmentId, active: SegmentId, live: u64, segment_bytes: u64) -> Self {
         match self {
@@ -90,6 +98,7 @@ impl Compactor {
             Round::NotNeeded
         };
         let is_due = matches!(self.round, Round::Rewriting { .. });
+        // A throttled turn is small and pauses, which leaves more time for appends. That is too slow for a log far above its limit.
         let is_far_behind = used > live * SPACE_FACTOR + (SPACE_SEGMENTS + 1) * segment_bytes;
         self.is_throttled = is_due && self.may_throttle && !is_far_behind;
         is_due.then(|| victim.last_sequence())

@@ -1,10 +1,12 @@
-//! The index of one group: the locations of its entries and of its small state.
+//! The in-memory index of one group: the locations on disk of its entries and of its small state.
 //!
 //! A group's *small state* is its metadata, its hard state, and its compaction point (the index and term of the last compacted entry).
-//! An *item* of a batch appends a block of entries, or sets a part of the small state. A *checkpoint* item sets all three parts at once.
+//!
+//! The log's files, called *segments*, hold *batches* with rising sequence numbers. A batch is a list of *items*. An item appends a
+//! *block* (a run of entries), or sets a part of the small state. A *checkpoint* item sets all three parts at once.
 //!
 //! An item is *live* until a later item supersedes it, and is then *dead*. A parameter `superseded_by` is the sequence number of the later
-//! item's batch.
+//! item's batch. The [`SegmentTable`] counts the live bytes of each segment, so that a segment without any can be freed.
 //!
 //! Invariants:
 //! - A group's [`Span`]s (ranges of entries) are in order and without gaps, starting after the last compacted entry.
@@ -93,8 +95,8 @@ pub(crate) struct Group {
     entry_bytes: u64,
     /// The newest batch that holds a dead block of the group, or 0 if there is none.
     pub(super) newest_dead_batch: u64,
-    /// The last compacted entry that shares no block with a live entry. For example, with the blocks 1..=5 and 6..=9, a compaction up
-    /// to entry 7 sets this field to 5. The entries up to it take no disk space once the segment of `newest_dead_batch` is freed.
+    /// The last compacted entry whose whole block is dead. For example, with the blocks 1..=5 and 6..=9, a compaction up to entry 7
+    /// sets this field to 5. The entries up to this one take no disk space once the segment of `newest_dead_batch` is freed.
     pub(super) last_dead_entry: LogIndex,
 }
 
@@ -202,7 +204,7 @@ impl Group {
         (self.entry_bytes, old.map(|(_, bytes)| bytes).sum())
     }
 
-    /// Applies one item of batch `sequence`, other than a removal. If the item has a block, `offset` is its position in the batch.
+    /// Applies one item of batch `sequence`, other than the group's removal. `offset` is the position of its block, if any, in the batch.
     #[inline]
     pub(super) fn apply(
         &mut self,

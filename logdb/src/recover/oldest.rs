@@ -1,6 +1,10 @@
-//! The search for the oldest segment that the log still needs. Recovery starts to read at that segment.
+//! The search for the oldest segment (log file) that the log still needs. Recovery starts to read at that segment.
 //!
-//! The log has no manifest. Each batch header names the oldest needed segment instead, and the last batch has the current value.
+//! The log has no manifest. Instead, the header of each *batch* (one write) names the oldest segment that was needed at that time.
+//! The last batch thus has the current value.
+//!
+//! An operator may have run *repairs* after corruption. A repair records the corrupt regions as *holes*, which the search skips. It
+//! also records the oldest needed segment, because the last header may be in a hole.
 
 use super::Scanner;
 use crate::error::Error;
@@ -9,8 +13,9 @@ use crate::segment::SegmentId;
 use crate::segment_reader::{Region, SegmentReader};
 
 impl Scanner<'_> {
-    /// Returns the oldest needed segment, or `None` if the log has no batch and no repair. Also returns the reader of the last batch's
-    /// segment if that is open already, so that the replay need not open it again.
+    /// Returns the oldest needed segment, or `None` if the log has no batch and no repair. `ids` lists all segment files in order.
+    ///
+    /// Also returns the reader of the last batch's segment if that is open already, so that recovery need not open it again.
     pub(super) fn find_oldest(
         &self,
         ids: &[SegmentId],
@@ -20,7 +25,7 @@ impl Scanner<'_> {
         if !ids.is_empty() && !ids.contains(&recorded_oldest.unwrap_or(SegmentId(1))) {
             // The oldest needed segment seems to be missing, but corruption may hide a newer header that no longer needs it. All
             // headers are therefore searched. Otherwise:
-            // 1. A page of the active segment becomes corrupt, so the batch before that page seems to be the last one.
+            // 1. A page of the newest segment becomes corrupt, so the batch before that page seems to be the last one.
             // 2. That batch names segment 3 as the oldest needed one, but the log has freed segment 3 since.
             // 3. The error asks the operator to restore segment 3, and does not mention the corruption.
             recorded_oldest = recorded_oldest.max(self.oldest_from_all_headers(ids)?);
@@ -37,6 +42,7 @@ impl Scanner<'_> {
         repairs: &Repairs,
     ) -> Result<(Option<SegmentId>, Option<SegmentReader>), Error> {
         for id in ids.iter().rev() {
+            // An index file summarizes its segment's batches, and saves reading them.
             if let Some(stored) = self.load_index_file(*id, repairs) {
                 return Ok((Some(stored.index_file.oldest()), None));
             }

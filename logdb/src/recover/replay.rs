@@ -1,4 +1,7 @@
-//! The replay of one segment, either from its batches or from its *index file*, which is a summary of those batches.
+//! The replay of one *segment* (log file) at startup, which adds its contents to a [`Scan`]: the state that recovery rebuilds.
+//!
+//! A segment holds *batches*. Each batch is one write, with a header and a sequence number. The replay reads either these batches
+//! (`scan_segment`), or the segment's *index file*, which is a summary of them (`apply_index_file`).
 //!
 //! A replay stops where the valid batches end. That place is either a *torn tail*, which is a write that a crash has interrupted, or
 //! corruption.
@@ -13,8 +16,8 @@
 //! - An invalid batch without such a later header is a **torn tail**.
 //! - The last batch has no later header, so its corruption would look like a torn tail. The log therefore appends an empty batch
 //!   after one idle second, and at a clean shutdown. That batch's header proves that the previous batch was synced.
-//! - A clean shutdown is recorded in the active segment's index file. The log then ends with the last batch that this file lists. Any
-//!   bytes in later, preallocated segments were never part of the log.
+//! - A clean shutdown is recorded in the index file of the last used segment. The log then ends with the last batch that this file
+//!   lists. Any bytes in later, preallocated segments were never part of the log.
 
 use super::Scanner;
 use super::scan::{
@@ -103,7 +106,8 @@ impl Scanner<'_> {
             if is_first {
                 let first = found.first_sequence();
                 let list = scan.repairs.list.iter();
-                // Skip the repairs that were made before the first batch: their segments were freed, and newer batches supersede them.
+                // An operator's repair of corruption is replayed after batch `through`, the last batch at that time. The repairs before
+                // the first batch are skipped: their segments were freed, and newer batches supersede them.
                 scan.repairs_applied = list.take_while(|repair| repair.through < first).count();
             }
             offset = apply_region(scan, reader, &found, offset);

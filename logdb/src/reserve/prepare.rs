@@ -1,10 +1,16 @@
-//! The creation of files for future segments.
+//! Creates the files for future segments. The log is a series of segment files, and its writer thread appends to the *active* one.
 //!
-//! The *prepared segment* is the next one, and already has its final name. It is made from a *spare*, an unused file of the same size, if
-//! one exists. A new file is created as `new.tmp`, and renamed once its length is synced. Spares beyond the first are optional, and are
-//! deleted as soon as other work needs their space.
+//! Two kinds of unused files are kept ready:
 //!
-//! The background thread normally does this work in advance. The writer does it only if no suitable file is ready.
+//! - The *prepared segment* follows the active one, and already has its final name. It is made by renaming a spare, if one exists.
+//! - A *spare* is a file of a segment's size. It is either new, or *recycled* from a *retired* segment, which the log no longer needs.
+//!   Spares beyond the first are optional, and are deleted as soon as other work needs their space.
+//!
+//! A new file is created as `new.tmp`, and renamed once its length is synced. The *account* tracks the disk's free space, and grants
+//! it by priority.
+//!
+//! The background thread normally does this work in advance (`make_files`). The writer does it only if no suitable file is ready
+//! (`take_next`).
 
 use std::io;
 
@@ -93,7 +99,7 @@ impl Reserve {
         Ok(Prepared::new(id, file, bytes))
     }
 
-    /// Allocates a file of `bytes` under the name [`TMP`]. The account sets that space aside meanwhile.
+    /// Allocates a file of `bytes` under the name [`TMP`]. That space is claimed in the account during the allocation.
     fn create_tmp(&self, bytes: u64) -> io::Result<()> {
         let _claim = self.account.claim(Priority::Accepted, bytes)?; // this priority may use all free space
         self.disk.allocate(TMP, bytes).map(drop)
@@ -117,6 +123,7 @@ impl Reserve {
             self.account.measure();
         }
         let is_space_needed = self.delete_extra_spares(pool)?;
+        // `preallocated` is the configured number of spares. `Growing` means that this call creates one more.
         let status = match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => PoolStatus::NoSpace,
             0 => PoolStatus::Growing, // the first spare is required, and `preallocated` is at least 1
@@ -144,7 +151,7 @@ impl Reserve {
 
     /// Deletes all spares but one if other work needs disk space. Returns whether other work needs it.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
-        // `should_free_space` returns true if free space is low, or if a request for space was refused since the last round.
+        // `should_free_space` returns true if free space is low, or if a request for space was refused since its last call.
         let is_space_needed = self.account.should_free_space(&mut pool.refusals);
         while is_space_needed && let [_required, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;

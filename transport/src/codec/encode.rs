@@ -1,4 +1,7 @@
-//! Encodes whole messages. The fields go to a frame's `meta` section, and the blocks of log entries to its `blocks` section.
+//! Encodes one Raft message into a *frame*, the unit in which messages travel to a peer.
+//!
+//! A message's group, term, kind and fields go to the frame's `meta` section. Its log entries are already encoded as *blocks* (runs of
+//! entries), which go to the frame's `blocks` section without a copy.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::block::Block;

@@ -5,6 +5,8 @@
 //!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
 //! ```
 //! `from` and `to` are node ids. The *incarnation* is the random id of the sender's data on disk. It changes if the disk is wiped.
+//!
+//! `kind` is the connection's purpose. An *introduction* asks the peer to dial back, and an *inquiry* is one request with its response.
 
 use bytes::{Buf, BufMut};
 use tokio::io::AsyncReadExt;
@@ -18,7 +20,7 @@ use crate::stream::Stream;
 const MAGIC: &[u8; 4] = b"MRFT";
 /// The first bytes of every TLS connection.
 const TLS_HANDSHAKE: &[u8] = &[0x16, 0x03];
-/// The flag in a hello's kind that shows that its sender has a cluster secret.
+/// The bit of the encoded `kind` that is set if the sender has a *secret*, the shared key with which a cluster's nodes authenticate.
 const HAS_SECRET: u32 = 1 << 31;
 /// The size of a hello in bytes.
 pub const HELLO_BYTES: usize = 40;

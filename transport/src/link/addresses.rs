@@ -1,13 +1,13 @@
-//! The addresses that a link stores for its peer, and the state of its dial task.
+//! The addresses at which this node tries to reach a peer. A [`Link`] is this node's state for one peer.
 //!
-//! Of two nodes, the one with the lower id dials. The other one can only send an **introduction**, which gives its address and
+//! Of two nodes, the one with the lower id dials. The other one can only send an **introduction**, which gives its own address and
 //! asks to be dialled. A link's **dial task** dials if this node has the lower id, and sends introductions otherwise.
 //!
 //! A peer's address has one of three sources:
 //!
 //! | Source | Content | Stored in the link |
 //! |---|---|---|
-//! | The node's **address book** | The last known address of each node in the cluster's registry. A dial tries it first. | No |
+//! | The node's **address book** | The last known address of each registered node of the cluster. A dial tries it first. | No |
 //! | An **introduced** address | The address in the peer's introduction. | Yes |
 //! | The **named** addresses | The addresses that the memberships of this node's groups list for the peer. | Yes |
 
@@ -26,7 +26,7 @@ pub enum Seek {
 }
 
 impl Link {
-    /// Sets the peer's named addresses: those that the memberships of this node's groups list. They replace the earlier named ones.
+    /// Replaces the peer's named addresses.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
         self.update_addresses(|state| state.addresses.name(addresses))
     }

@@ -1,4 +1,4 @@
-//! The state that all links and connections of a transport share.
+//! The state that all connections and links of a transport share. A link is the transport's state for one peer.
 //!
 //! The **observer** is the engine's callback for received messages and connection events.
 

@@ -1,4 +1,4 @@
-//! The path of outgoing messages through a link's queue.
+//! The path of outgoing messages through a [`Link`], which holds the connection to one peer and its send queue.
 //!
 //! 1. A **sending thread**, which is any thread with messages for the peer, queues them (`push`).
 //! 2. The **connection's task** takes them from the queue (`take_items`), and writes them to the socket as a frame.
@@ -161,7 +161,7 @@ impl Link {
         to_resend
     }
 
-    /// Takes about one frame of queued messages for the connection of this generation.
+    /// Takes about one frame of queued messages. `generation` is the serial number of the caller's connection.
     ///
     /// # Errors
     /// That connection has been replaced or closed, and the caller must end it.

@@ -98,8 +98,8 @@ async fn receive_frames(
         let mut response;
         (incoming, response) = on_blocking_thread(shared, incoming, work).await?;
         bytes_received.get_or_create(&label).inc_by(bytes);
-        // A frame normally gets at most one reply. The last chunk gets two, because its `response.then` (the next step) is `Finish`:
-        // one reply at once, and one after `finish` has verified and stored the file.
+        // A frame normally gets at most one reply. The last chunk gets a second one: its `response.then` is `Finish`, so
+        // `Incoming::finish` verifies and stores the file, and the loop sends that reply too.
         while let Some(reply) = &response.reply {
             send_frame(shared, writer, reply).await?;
             if response.then != Then::Finish {

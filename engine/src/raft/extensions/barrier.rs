@@ -17,6 +17,8 @@
 //! - J records the response (`on_barrier_response`). The commit index is the **barrier's index**, and the term of the response is
 //!   the **barrier's term**. The entry at the barrier's index may have a lower term.
 //!
+//! The barrier then governs what the replica does:
+//!
 //! | A joining replica | Without a barrier | With a barrier |
 //! |---|---|---|
 //! | Grants a vote or a pre-vote | Never | If the candidate's log and its last applied configuration change both reach the barrier |
@@ -26,7 +28,7 @@
 //! In step 4, suppose that K's last applied configuration change is at index 5, and that J's barrier is at index 20. J then refuses K.
 //! The rules in the table end when the replica installs a snapshot. Raft's limit of one vote per term applies throughout.
 //!
-//! This file has the joining replica's side.
+//! This file has the joining replica's side. The submodules have the side of the other members:
 //!
 //! | Part | Subject |
 //! |---|---|
@@ -83,7 +85,9 @@ impl Barrier {
     /// - The snapshot's term is later than the barrier's, whatever its index. An operator's forced recovery from a loss of quorum
     ///   may have discarded the entry at the barrier's index.
     ///
-    /// If the first condition also required the barrier's term, the group could get stuck:
+    /// The first condition must ignore the term because of barriers without a quorum. A voter that is part of every quorum issues one
+    /// on its own, with the index of its last applied configuration change, and the term of its last committed entry. If a snapshot
+    /// had to reach that term, the group could get stuck:
     ///
     /// 1. A voter has applied a configuration change at index 5 in term 1, and has committed entry 6 in term 2.
     /// 2. The voter issues a barrier without a quorum. The barrier has index 5 and term 2.
@@ -147,8 +151,8 @@ impl Group {
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
         };
-        // Each response is a valid barrier. The lowest is kept, because a higher one may lie after the change that added this
-        // replica, and would then prevent it from voting in that configuration.
+        // Each response is a valid barrier, and the lowest is kept. A candidate's last configuration change must reach the barrier, so
+        // a barrier after the change that added this replica would keep it from voting in that configuration.
         let is_lowest = barrier.entry.is_none_or(|(_, current)| index < current);
         if is_lowest {
             barrier.entry = Some((term, index));
@@ -160,8 +164,10 @@ impl Group {
         }
     }
 
-    /// Continues the join with a new barrier. The replica enters the barrier's term, so it rejects leaders of earlier terms. It then
-    /// asks its leader for a snapshot. A new witness has held back its join request until now, and sends it if it knows no leader.
+    /// Continues the join with a new barrier. The replica first enters the barrier's term, so it rejects leaders of earlier terms.
+    ///
+    /// - A replica that knows its leader asks it for a snapshot.
+    /// - A new witness that knows no leader sends its join request, which has waited for the barrier.
     fn continue_join_with_barrier(&mut self, term: Term) {
         // A witness's barrier must be written to the disk.
         self.history.needs_write |= self.barrier_to_store().is_some();

@@ -1,4 +1,4 @@
-//! The values that the driver reports to a replica, and those that it reads from it. The **driver** is the caller of the Raft core.
+//! The setters and getters of [`Group`], which is one replica's Raft logic. The **driver** is the code that calls it and does its I/O.
 
 use std::sync::Arc;
 

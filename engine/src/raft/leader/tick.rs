@@ -1,7 +1,7 @@
-//! The leader's timers, and the check that a quorum still responds (thesis §6.2).
+//! The leader's timers, and **check-quorum**: a leader steps down unless a quorum responds in each election timeout (thesis §6.2).
 //!
-//! A **quorum recovery** shrinks a group that has lost its quorum to the members that remain, the **survivors**. A configuration
-//! change is **pending** from its append until it is applied. A **witness** is a voter that stores only entry headers.
+//! An operator can force a **quorum recovery** of a group that has lost its quorum. The leader then removes the lost members one by
+//! one, and meanwhile commits with the agreement of all remaining members, the **survivors**.
 
 use super::WITNESS_DELAY_TICKS;
 use crate::raft::{Group, Role};
@@ -40,8 +40,10 @@ impl Group {
             return;
         };
         leader.ticks += 1;
+        // A witness (a voter that stores only entry headers) is sent an entry after the other voters have it. The wait for them is
+        // bounded by two periodic samples of the last index: a voter that has not reached the older sample is not waited for.
         if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
-            // The older sample advances, so witnesses may now be sent entries that have waited for a lagging voter.
+            // The older sample advances, which may end the wait for a voter. Sending to the witnesses is therefore tried again.
             let [_, newer_sample] = leader.recent_last_indexes;
             leader.recent_last_indexes = [newer_sample, self.log.last()];
             leader.schedule_entries(&self.configuration.witnesses);
@@ -70,9 +72,9 @@ impl Group {
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
     ///
-    /// The leader removes the other members one by one. The result turns false as soon as the survivors are a quorum of the members
-    /// that are left (`recovery_commit_limit` is then `None`). Check-quorum must apply again from then on. A leader that lost a survivor
-    /// would otherwise never step down, and would prevent another recovery.
+    /// The result turns false as soon as enough members are removed that the survivors are a quorum (`recovery_commit_limit` is then
+    /// `None`). Check-quorum must apply again from then on. A leader that lost a survivor would otherwise never step down, and would
+    /// prevent another recovery.
     pub(in crate::raft) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -81,19 +83,19 @@ impl Group {
         survivors.is_some_and(|survivors| self.recovery_commit_limit(survivors).is_some())
     }
 
-    /// Whether check-quorum applies. Even if the settings disable it, it applies while a configuration change is pending. Without
-    /// that rule, this could happen:
+    /// Whether check-quorum applies. Even if the settings disable it, it applies while a configuration change is **pending**:
+    /// appended, but not applied yet. Otherwise:
     ///
-    /// 1. An earlier leader has committed that change, and the voters that it removes are deleted.
-    /// 2. This leader waits for those voters forever, and its heartbeats prevent an election.
+    /// 1. An earlier leader has committed the change, and the voters that it removes have deleted their replicas.
+    /// 2. This leader still needs those voters for a quorum. It waits for them forever, and its heartbeats prevent an election.
     fn needs_quorum_check(&self) -> bool {
         self.limits.check_quorum || self.pending_configuration().is_some()
     }
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter's responses do not count if a pending change takes its vote away, and it has also declined this leader's snapshot.
-    /// Its node may then have replaced the replica with an empty one already. An empty replica responds, but acknowledges no entries.
+    /// A voter does not count if a pending change takes its vote away, and it has also declined this leader's snapshot. Its node may
+    /// have deleted the replica already, and created an empty one. That replica responds, but cannot help to commit any entry.
     fn check_quorum_active(&mut self) -> bool {
         let pending = self.pending_configuration();
         let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));

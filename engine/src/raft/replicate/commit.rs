@@ -1,13 +1,13 @@
 //! The leader's commit index, and its announcement to the peers (Raft §5.3, §5.4).
 //!
 //! Two rules go beyond the paper:
-//! - A pending configuration change, which is appended but not applied yet, limits the commit index.
-//! - After a loss of quorum, an operator can force a *quorum recovery*, and names the remaining members (the *survivors*). The leader
+//!
+//! - A *pending* configuration change, which is appended but not applied yet, limits the commit index (`pending_change_commit_limit`).
+//! - After a loss of quorum, an operator can force a *quorum recovery*, and names the members that are left (the *survivors*). The leader
 //!   then removes the lost members. Until the survivors are a quorum of the configuration, an entry commits when all of them have it.
 //!
-//! A *witness* is a voter that stores only entry headers and cannot lead. A *voter with data* is any other voter
-//! (`Configuration::may_lead`). The *halves* of a configuration are the incoming and the outgoing voters of joint consensus (Raft §6).
-//! The outgoing half is empty at other times.
+//! The *halves* of a configuration are the incoming and the outgoing voters of joint consensus (Raft §6). The outgoing half is empty
+//! at other times.
 
 use crate::raft::membership::Configuration;
 use crate::raft::progress::Wanted;
@@ -71,8 +71,9 @@ impl Group {
 
     /// Returns the index up to which commits are *urgent*: all peers are told of them at once, in an extra append if necessary.
     ///
-    /// With `CommitNotice::AtOnce`, all commits are urgent. With [`CommitNotice::OnDemand`], only those up to the last configuration
-    /// change are. A peer learns of a later commit with the next append or heartbeat, unless one of its clients waits for that commit.
+    /// - With `CommitNotice::AtOnce`, all commits are urgent.
+    /// - With [`CommitNotice::OnDemand`], the commits up to the last configuration change are urgent. A peer learns of a later commit
+    ///   with the next append or heartbeat, unless one of its clients waits for that commit.
     pub(super) fn urgent_commit(&self) -> Index {
         match (&self.role, self.limits.commit_notice) {
             (Role::Leader(leader), CommitNotice::OnDemand) => leader.pending_conf_change,
@@ -125,8 +126,8 @@ impl Group {
         if voters.all(|&id| next.votes(id)) {
             return end; // the change removes no voter
         }
-        // `blocking_index` returns the highest index that some remaining voter holds in every majority of one half. The better half
-        // counts, because a candidate needs a majority of both.
+        // `blocking_index` returns the highest index that is safe in one half: each majority of that half has a remaining voter with
+        // that entry. A candidate needs a majority of both halves, so the higher of the two indexes is safe.
         let on_remaining_voters = halves
             .iter()
             .map(|half| blocking_index(half, |id| next.votes(id), matched))
@@ -142,8 +143,10 @@ impl Group {
         on_remaining_voters.max(index)
     }
 
-    /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`. The change must not
-    /// commit earlier. Otherwise:
+    /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`.
+    ///
+    /// A *witness* is a voter that stores no data, only entry headers, and cannot lead. In a group with a witness, the change must not
+    /// commit until this function returns true. Otherwise:
     ///
     /// 1. A group has voters A and B with data, and a witness. A and the witness hold the change that removes A.
     /// 2. The change is committed and applied.

@@ -1,4 +1,7 @@
-//! Stops a replica that may hold the last copy of a write, until it has been *exported*: until the node has saved its data to a file.
+//! Stops an *outcast*, which is a replica that a quorum recovery has left out.
+//!
+//! In a *quorum recovery*, an operator continues a group that has lost its quorum with only some of its members. An outcast may hold
+//! the last copy of a write. It is therefore deleted only after its *export*, in which the node saves its data to a file.
 
 use crate::shard::Shard;
 use crate::shard::replica::Replica;
@@ -6,10 +9,7 @@ use crate::shard::turn::Turn;
 use crate::types::GroupId;
 
 impl<P, R> Replica<P, R> {
-    /// Stops the replica, because a quorum recovery has left it out. Such a replica is an *outcast*.
-    ///
-    /// In a *quorum recovery*, an operator continues a group that has lost its quorum with only some of its members. An outcast may hold
-    /// the last copy of a write, so it is deleted only after its export.
+    /// Stops the replica as an outcast, and fails its pending requests. Its data stays on disk.
     pub(in crate::shard) fn stop_as_outcast(&mut self, turn: &mut Turn<P, R>) {
         tracing::warn!(group = %self.group, "a recovery has cast this replica out: it stays until its export succeeds");
         self.raft.become_outcast();

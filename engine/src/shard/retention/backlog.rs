@@ -1,7 +1,7 @@
 //! Keeps the log entries that live peers still need, within the node's budget.
 //!
 //! A replica no longer needs an entry once its *state* (the group's data in the state machine) is durable up to that entry. A
-//! leader still delays compaction while a live peer needs the entry. Otherwise:
+//! leader still delays compaction while a *live* peer, one that has responded recently, needs the entry. Otherwise:
 //! 1. A peer receives a large snapshot, which takes minutes.
 //! 2. The log is compacted beyond that snapshot meanwhile.
 //! 3. The peer needs another snapshot, and the cycle repeats.
@@ -19,7 +19,8 @@ use crate::shard::replica::Replica;
 use crate::shard::turn::Turn;
 use crate::types::Index;
 
-/// Replaces [`LIVE_PEER_ELECTION_TIMEOUTS`] after a snapshot was sent, because the transfer delays the peer's responses.
+/// The election timeouts of silence after which a peer is no longer live, while the receiver of a snapshot catches up. This limit is
+/// higher than the usual [`LIVE_PEER_ELECTION_TIMEOUTS`], because the transfer delays the peer's responses.
 pub(super) const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
 impl<P, R> Replica<P, R> {
@@ -38,8 +39,8 @@ impl<P, R> Replica<P, R> {
     /// Returns the *resume index* of each live peer: the peer needs the entries after that index.
     ///
     /// - A peer that can catch up from the log resumes at its own position.
-    /// - Any other peer needs a snapshot first, and resumes at the index of the newest snapshot.
-    /// - Such a peer is omitted if there is no snapshot, or if the log lacks the entries that follow the snapshot.
+    /// - Any other peer needs a snapshot first, and resumes at the index of the newest snapshot. That peer is omitted if there is no
+    ///   snapshot, or if the log lacks the entries that follow the snapshot.
     fn peer_resume_indexes(&self) -> impl Iterator<Item = Index> {
         let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
@@ -58,7 +59,8 @@ impl<P, R> Replica<P, R> {
             })
     }
 
-    /// Returns the backlog's last index: the end of the deferred compaction, but at most the index up to which the state is durable.
+    /// Returns the backlog's last index. It is the highest `end` that was passed to `compact_as_peers_allow`, but at most the index up to
+    /// which the state is durable.
     fn backlog_end(&self) -> Index {
         self.retention
             .deferred_compaction_end
@@ -98,7 +100,7 @@ impl<P, R> Replica<P, R> {
         })
     }
 
-    /// Compacts the entries that only the slowest peer needs, so that this peer needs a snapshot. Returns whether the log became shorter.
+    /// Compacts the entries that only the slowest peer needs. That peer must then get a snapshot. Returns whether the log became shorter.
     fn compact_past_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
         let first = self.raft.log().first();
         // The slowest peer still needs the log's first entry, so its resume index is before `first`. The filter skips that peer.

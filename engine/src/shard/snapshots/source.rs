@@ -1,6 +1,4 @@
 //! Supplies the **core**, a replica's Raft logic, with stored entries and snapshots. The core does no I/O itself.
-//!
-//! A **witness** is a voter without state, whose entries have no payloads.
 
 use super::Snapshots;
 use crate::block::Block;
@@ -17,7 +15,7 @@ pub(in crate::shard) struct ReplicaSource<'a> {
     /// The reads of log entries that run in the background, and their results.
     pub fetches: &'a mut Fetches,
     pub snapshots: &'a mut Snapshots,
-    /// Whether an entry without its payload counts as damaged. It does on every replica except a witness.
+    /// Whether an entry without its payload counts as damaged. This is false only on a witness, a voter that stores no payloads.
     pub needs_payloads: bool,
 }
 
@@ -37,7 +35,8 @@ impl Source for ReplicaSource<'_> {
         }
     }
 
-    /// Returns the newest snapshot if it covers `from`. Otherwise records that a peer needs one, so that `maybe_save` creates it.
+    /// Returns the newest snapshot if it reaches the index `from`. Otherwise records that a peer needs such a snapshot, so that
+    /// `Replica::maybe_save` creates one.
     fn snapshot(&mut self, from: Index) -> Option<Snapshot> {
         let newest = self.snapshots.newest.clone();
         let found = newest.filter(|snapshot| snapshot.index >= from);

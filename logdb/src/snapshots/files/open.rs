@@ -1,7 +1,7 @@
 //! The opening of snapshot files for readers, and the handling of their read errors.
 //!
-//! Only a *listed* file, which is complete and durable, can be opened. A file that turns out to be corrupt is *set aside*: it is unlisted,
-//! renamed and kept for diagnosis.
+//! [`Files`] keeps a list of the complete and durable files, and only such a *listed* file can be opened. A file that turns out to be
+//! corrupt is *set aside*: it is unlisted, renamed and kept for diagnosis.
 
 use std::io;
 use std::sync::Arc;
@@ -20,7 +20,9 @@ pub(in crate::snapshots) struct Origin {
     files: Arc<Files>,
     group: GroupId,
     index: Index,
+    /// Distinguishes this file from a later one with the same name.
     file_id: u64,
+    /// The file's reservation of disk space, if it has one.
     pub(in crate::snapshots) claim: Option<Arc<Claim>>,
 }
 

@@ -1,7 +1,10 @@
 //! The deletion of snapshot files.
 //!
-//! A *listed* file is one that readers can open. The removal of a whole group also covers its other files: the unfinished ones, the corrupt
-//! one that is kept for diagnosis, and the *stray* ones, which have a final name but were never listed.
+//! A *listed* file is a complete snapshot that readers can open. The removal of a whole group also covers its other files:
+//!
+//! - The unfinished files, which are still being written.
+//! - The corrupt file that a reader has *set aside*: unlisted, and kept for diagnosis.
+//! - The *stray* files, which have the name of a complete snapshot but were never listed.
 
 use std::io;
 
@@ -59,7 +62,7 @@ impl Files {
         if keep.is_none() {
             self.purge_group(group)?;
         }
-        // A group that has had no file with a final name needs no sync, because a crash cannot bring a snapshot of it back.
+        // No sync is needed if the group never had a file with a complete snapshot's name, because a crash cannot bring one back.
         let has_had_files = self.table.lock().groups_with_files.contains(&group);
         let must_be_durable = match keep {
             None => true,

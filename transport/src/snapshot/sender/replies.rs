@@ -1,4 +1,12 @@
-//! Handles the receiver's frames: its response to the *offer* of the file, its acknowledgements, and its final verdict.
+//! Handles the frames that the sender of a snapshot gets from the receiver.
+//!
+//! The sender begins each connection with an *offer*, which describes the snapshot's file. The receiver's frames are:
+//!
+//! - `Resume` accepts the offer, and gives the offset from which to send chunks of the file.
+//! - `Ack` acknowledges the file up to an offset. After the last one, the receiver verifies the file.
+//! - `Done` reports that the receiver has the whole, verified file.
+//! - `Refuse` declines the snapshot. After `Busy`, the sender may try again. After `Damaged`, its own file is suspect.
+//! - `Alive` is a keepalive.
 
 use std::time::Duration;
 
@@ -49,6 +57,7 @@ impl SendingSnapshot {
                 self.complete();
                 Ok(())
             }
+            // `last_heard_while_verifying` is set once the whole file is acknowledged.
             (Frame::Done, Phase::Sending { .. }) if self.last_heard_while_verifying.is_some() => {
                 self.complete();
                 Ok(())

@@ -1,13 +1,18 @@
 //! The response to a request for a barrier.
 //!
-//! A **barrier** is a log index that a candidate must have reached to get the vote of a joining replica. The leader normally
-//! confirms it with a quorum that excludes that replica.
+//! A joining replica has an empty log, but its node may have acknowledged entries as a member before. Raft alone would let it vote for
+//! a candidate that lacks those entries. The replica therefore first requests a **barrier**: a log index that a candidate must have
+//! reached to get its vote. A barrier also has a term, and the replica rejects leaders of earlier terms.
+//!
+//! Normally the barrier is the leader's commit index, confirmed by a quorum that excludes the joining replica.
 //!
 //! # A barrier without a quorum
 //!
 //! Suppose that a group grows directly from {A} to {A, B}. No quorum excludes B, so none can confirm B's barrier. However, A is part
-//! of every quorum, so A knows every committed configuration change. A therefore **issues** a barrier on its own, whether or not it
-//! leads. The barrier's index is that of A's last applied configuration change. The barrier's term is that of A's last committed entry.
+//! of every quorum, so A knows every committed configuration change. A therefore **issues** a barrier on its own, even if it does not lead:
+//!
+//! - The barrier's index is the index of A's last applied configuration change.
+//! - The barrier's term is the term of A's last committed entry.
 
 use crate::raft::membership::Configuration;
 use crate::raft::quorum::{VoteResult, majority_vote};
@@ -46,14 +51,15 @@ impl Group {
     /// 2. The other two commit that change and further entries.
     /// 3. This replica returns, and issues a barrier that precedes those entries.
     fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
-        // The configuration at index 0 proves nothing: an initial member that was wiped and bootstrapped again has it too.
+        // This replica must be sure that it has lost no entries. The initial membership, at index 0, is no proof: a member that was
+        // wiped and bootstrapped again has that membership too.
         let is_proven_member = self.membership.index > Index::ZERO && !self.is_joining();
         let may_issue = is_proven_member
-            // The group records the id of each member's data directory (its incarnation). With another id, entries may be lost.
+            // The group must not know this node with another data directory (incarnation), which may have held further entries.
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)
-            // After a restart, the unapplied changes are unknown until the log has been scanned.
+            // After a restart, the unapplied configuration changes are unknown until the log has been scanned for them.
             && !self.log.has_unscanned_entries()
             && self
                 .logged_configurations()

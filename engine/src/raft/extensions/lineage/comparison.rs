@@ -1,7 +1,13 @@
-//! The comparison of two replicas' histories. A **mark** identifies one leader's term by a random number, and a **founding** is one
-//! bootstrap of the group.
+//! Decides whether two replicas of a group have the same history. `Evidence::relation_to` is the entry point.
 //!
-//! `Evidence::relation_to` is the entry point of a comparison. The history of a peer is the same, diverged, or from another founding.
+//! Two logs can have different entries at the same index and term after either of two mistakes:
+//!
+//! - The group is bootstrapped twice. Each bootstrap is a **founding**.
+//! - A majority is restored from old copies of its disks, and accepts new writes. Its history then **diverges** from the original.
+//!
+//! Random numbers reveal both mistakes. Each leader draws one for its term, and records it with the term's first index as the term's
+//! **mark**. The number of the leader that wrote entry 1 identifies the founding. A replica's **lineage** is that number and the marks
+//! of its recent terms. Its **summary**, which it sends to peers, has the lineage and the last committed entry.
 //!
 //! A missing mark proves nothing, because earlier releases neither draw nor store marks. Replicas without a common mark compare
 //! **incarnations** instead: the random ids of the members' data directories, which each membership records
@@ -49,14 +55,17 @@ impl Evidence<'_> {
             || (commit_index > Index::ZERO && self.summary.lineage != Lineage::default())
     }
 
-    /// Compares the two histories. The *marks differ* if one term has two different marks. The first matching row applies:
+    /// Compares the two histories.
+    ///
+    /// The *marks differ* if one term has two different marks. One replica *contradicts* the other if its marks show that its log cannot
+    /// have an entry that the other has committed. The first matching row applies:
     ///
     /// | Condition | Result |
     /// |---|---|
     /// | This replica has no established history, and the marks do not differ. | `Same` |
-    /// | The foundings differ, but the peer has no established history, and none of its marks conflicts. | `UncommittedFounding` |
+    /// | Only the foundings differ, and the peer neither has an established history nor contradicts this replica. | `UncommittedFounding` |
     /// | The foundings differ. | `FoundedTwice` |
-    /// | The marks differ, or one log rules out an entry that the other has committed. | `Diverged` |
+    /// | The marks differ, or either replica contradicts the other. | `Diverged` |
     /// | None of the above. | `Same` |
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
         let (own, other) = (self.summary, peer.summary);
@@ -114,10 +123,10 @@ impl Evidence<'_> {
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // The caller has checked that at most one of the two replicas knows its founding. If this replica does, it may not be lagging,
-        // but stem from a second founding:
+        // A replica without recorded incarnations may also stem from a second founding:
         // 1. The other's group is founded on an earlier release, which leaves `founding` empty. That group records incarnations.
-        // 2. The group is founded a second time on a newer release, which sets `founding`. This replica is part of that founding.
+        // 2. The group is founded again on a newer release, which sets `founding`. This replica is part of that second founding.
+        // The caller has checked that at most one replica has `founding` set. If this replica has it, the other thus fits step 1.
         let may_be_second_founding =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()

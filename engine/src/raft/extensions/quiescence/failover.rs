@@ -1,15 +1,17 @@
-//! The election after the leader of a quiesced group has died.
+//! The **failover**: the quick election after the leader of a quiesced group has died.
 //!
-//! A quiesced follower expects no heartbeats, so it relies on the transport, which monitors each node once for all groups. The
-//! transport reports [`Input::PeerDown`] at once if the connection closes, and within seconds after a power loss or a partition.
+//! An idle group is **quiesced**: its heartbeats and election timers pause until an input **wakes** its replicas. A quiesced
+//! follower therefore learns of a dead leader in other ways:
 //!
-//! The follower then wakes, and does not wait for an election timeout. The remaining voters begin a pre-vote one after the other,
-//! so that votes do not split. The group id selects this **failover order** (`Group::failover_delay_ticks`). A voter that still has
+//! - The transport reports [`Input::PeerDown`]: at once if the connection closes, and within seconds after a power loss or a
+//!   partition. That report wakes the follower.
+//! - A client's request wakes the follower before that report, and the leader's node is **silent**: it has sent nothing for an
+//!   election timeout (`shard/peer_silence.rs`). This file handles that case. Silence alone wakes no group, so a short pause of a
+//!   node causes elections only in groups that have requests.
+//!
+//! In both cases, the remaining voters begin a pre-vote without waiting for an election timeout. They do so one after the other, so
+//! that votes do not split. The group id selects this **failover order** (`Group::failover_delay_ticks`). A voter that still has
 //! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
-//!
-//! A client's request may wake a follower before the transport has noticed the failure. That follower begins the failover too, if
-//! the leader's node is **silent**: it has sent nothing for an election timeout (`shard/peer_silence.rs`). Silence alone wakes no
-//! group, so a short pause of a node causes elections only in groups that have requests.
 
 use crate::raft::Group;
 use crate::raft::effects::Input;
@@ -23,7 +25,7 @@ const NEXT_TICK: u32 = 1;
 impl Group {
     /// Begins the failover if the leader that has quiesced this follower is among the `silent` nodes.
     ///
-    /// The replica acts only if it is awake, or if `input` wakes it.
+    /// The caller runs this check before the replica handles `input`. The replica acts only if it is awake, or if `input` wakes it.
     pub(crate) fn check_leader_silence(&mut self, silent: &[NodeId], input: &Input) {
         let Some(leader) = self
             .quiescence
@@ -47,8 +49,8 @@ impl Group {
             return;
         }
         self.quiescence.leader = None;
-        // The silent leader counts as down, as after a `PeerDown`. `self.leader` is already `None` if the election timer has expired
-        // since the replica woke.
+        // The silent leader is marked as down, as after a `PeerDown`, so that this replica grants votes at once. No leader is left to
+        // mark if the election timer has expired since the replica woke.
         let still_follows_silent_leader = self.leader.is_some();
         self.election.is_leader_down = still_follows_silent_leader;
         // The election timer restarts with this replica's delay in the failover order. This also applies if the replica has already sent
@@ -67,7 +69,7 @@ impl Group {
         }
     }
 
-    /// Wakes the other voters that may replace `leader`. One of them is first in the failover order, and may still be quiesced.
+    /// Wakes the other voters that may replace `leader`, because the one that must campaign first may still be quiesced.
     fn wake_voters(&mut self, leader: NodeId) {
         for peer in self.configuration.all() {
             if peer != self.node && peer != leader && self.configuration.may_lead(peer) {
