@@ -118,15 +118,16 @@ impl Scanner<'_> {
     /// Scans the whole log with the given repairs. Does not check for gaps in a group's entries.
     pub(crate) fn scan_with(&self, repairs: Repairs) -> Result<Scan, Error> {
         let ids = self.segment_ids()?;
+        // The log records its oldest needed segment, unless it is new. The search may leave one segment open, in `last_reader`.
         let (recorded_oldest, mut last_reader) = self.find_oldest(&ids, &repairs)?;
         let oldest = recorded_oldest.unwrap_or(SegmentId(1));
         let builds_index_files = self.uses_index_files(&repairs);
         let mut scan = Scan::new(oldest, repairs, builds_index_files);
-        let mut end: Option<End> = None;
+        let mut end: Option<End> = None; // where the valid batches scanned so far end
         let mut expected_id = scan.oldest;
         for id in ids {
             if id < scan.oldest {
-                scan.dead.push(id);
+                scan.dead.push(id); // the log no longer needs this segment
                 continue;
             }
             if id != expected_id {
@@ -144,7 +145,7 @@ impl Scanner<'_> {
                 scan.is_clean_shutdown = false; // the log has continued after that shutdown
             }
             let is_first = end.is_none();
-            // The index file replaces the segment only if all of these hold:
+            // The index file is read instead of the segment only if all of these hold:
             // - No empty segment precedes this one.
             // - The file's first batch continues the log.
             // - The segment has no batch after those that the file lists.
@@ -170,7 +171,7 @@ impl Scanner<'_> {
                 segment: expected_id,
             });
         }
-        // Each repair records in `through` the sequence number of the batch with which the log ended at that time.
+        // A repair records the sequence number of the log's last batch (`through`). The scan must reach at least that batch.
         let last_sequence_at_last_repair = scan.repairs.through();
         if scan.last_sequence < last_sequence_at_last_repair
             && let Some(end) = end
@@ -178,7 +179,7 @@ impl Scanner<'_> {
             return Err(corrupt(end)); // the log was longer at its last repair
         }
         if !scan.repairs.list.is_empty() {
-            scan.indexed_segments.clear();
+            scan.indexed_segments.clear(); // a log with repairs gets no index files
         }
         Ok(scan)
     }
@@ -196,7 +197,7 @@ impl Scanner<'_> {
         IndexFile::load(self.disk, self.generation(id))
     }
 
-    /// Returns the checksum seed for a segment.
+    /// Returns a segment's `Generation`: the directory's id and the segment's id, which together seed its checksums.
     fn generation(&self, segment: SegmentId) -> Generation {
         Generation {
             incarnation: self.incarnation,

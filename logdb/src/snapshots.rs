@@ -188,8 +188,8 @@ impl SnapshotDir {
         let files = Files::new(disk, limits, claims);
         let names = names.iter().filter_map(|name| Name::from_file_name(name));
         let mut names: Vec<_> = names.collect();
-        // A `Damaged` name belongs to a file that an earlier process has set aside. A group keeps only one corrupt file, for diagnosis:
-        // the last one that this loop meets. The sort puts `Damaged` before `Complete`, so a newly found corrupt file is the one kept.
+        // A group keeps one corrupt file for diagnosis: the last one that this loop meets. The sort puts the files that an earlier
+        // process has set aside (`Damaged`) before the `Complete` ones. A `Complete` file that proves corrupt is therefore the one kept.
         names.sort_unstable();
         for name in names {
             match name {

@@ -8,8 +8,10 @@
 //! - The *named* addresses are those that the memberships of this node's groups list for the peer ([`Links::name`]).
 //! - The *introduced* address comes from the peer's introduction (`Links::introduce`). It is dropped after one failed dial.
 //!
-//! The dial task runs only while the link stores an address. Each dial first tries the node's *address book*, however. That book is
-//! separate from the links, and has the addresses from the cluster's registry of nodes, and from handshakes with those nodes.
+//! The dial task runs only while the link stores an address of either kind.
+//!
+//! A third source of addresses lies outside the links: the node's *address book*. It has the last known address of each node that is
+//! registered in the cluster. Each dial tries the book's address before the link's.
 //!
 //! A peer may also dial this node before this node has an address for it. Its link then has a connection, but no address.
 //!
@@ -294,10 +296,10 @@ async fn dial_forever(link: &Link) {
     }
 }
 
-/// Returns the address at which a successful dial has reached the peer. `address` is the link's address for that dial.
+/// Returns the address at which a successful dial has reached the peer. `address` is the one that the link has supplied for that dial.
 ///
-/// A dial tries the address book first. If the book's best address differs from `address`, the book's is taken to be the one that
-/// worked. `Reached::Told` reports such an address, and leaves the link's own addresses unchanged.
+/// A dial tries the address book first. If the book has another address for the peer, this function assumes that the book's address
+/// has worked. It returns that address as `Reached::Told`, which leaves the link's own addresses unchanged.
 fn reached_by_dial(link: &Link, address: PeerAddress) -> Reached {
     match link.common.admission.book.best(link.node) {
         Some(in_book) if in_book != address => Reached::Told(in_book),

@@ -16,9 +16,8 @@
 //!
 //! # Follower reads
 //!
-//! A follower requests the read index from the leader, after its read has begun. If the request has the leader's term, the follower
-//! knew no newer term at that time, which is what an echo would prove. No round is therefore needed if that follower and the leader
-//! are a quorum, as in a group of three.
+//! A follower requests the read index from the leader. A request in the leader's term proves the same as an echo: the follower knew no
+//! newer term after the read had begun. No round is therefore needed if that follower and the leader are a quorum, as in a group of three.
 //!
 //! # Leases
 //!
@@ -189,9 +188,9 @@ impl ReadRounds {
     /// Whether the group may quiesce as far as this peer is concerned. Both of these conditions must hold:
     ///
     /// - No round is open.
-    /// - The peer has echoed a round that was sent after the latest activity. If no such round exists, an echo of the last one suffices.
+    /// - The peer has echoed any round that was sent after the latest activity. If none was sent since, it has echoed the newest round.
     ///
-    /// The newest round is not required: if a round trip exceeds the heartbeat interval, a newer round always starts before the echo.
+    /// Always requiring the newest round would prevent quiescence on a slow link, where the next round starts before each echo arrives.
     pub(super) fn has_heartbeat_response_after_activity(&self, id: NodeId) -> bool {
         let first_round_after_activity = self.last_round_before_activity + 1;
         let needed = self.sent.min(first_round_after_activity);

@@ -3,18 +3,18 @@
 //! Saving the replica's state to a file is an **export**. The shard (the event loop that runs the replica) only lists the group in
 //! `pending_exports`. The server polls that set, writes the file, and then calls [`Shard::discard_exported`].
 //!
-//! The replica stops serving while it waits for its export. A `Withdrawal` names the reason why a replica with intact data does not
-//! serve, and `Withdrawal::Kept` means "kept for an export". An export is needed in three cases:
+//! An export is needed in three cases:
 //!
 //! 1. The group has removed the replica, and there is no proof that a quorum has all its data. The replica applies its whole log,
 //!    is exported, and is deleted.
 //! 2. The replica is in **conflict**: a peer, its **rival**, has a different history (log) of the same group, for example because
 //!    the group was bootstrapped twice. The replica stops until an operator asks this node to leave the group (`Leave`). The replica
 //!    then proceeds as in case 1.
-//! 3. The replica is too far behind to verify that its log is part of the group's history (`raft/extensions/lineage.rs`).
-//!    It is exported, and then follows its group again.
+//! 3. The replica has missed so many leaders that it cannot verify that its log is part of the group's history
+//!    (`raft/extensions/lineage.rs`). It is exported, and then follows its group again.
 //!
-//! In cases 1 and 2, the waiting replica is in `Phase::Exporting`. In case 3, its `raft.needs_export()` is true.
+//! While the replica waits for its export, it is in `Phase::Exporting` (cases 1 and 2), or `raft.needs_export()` is true (case 3).
+//! It serves no clients meanwhile. `stop_serving` takes the reason for that as a `Withdrawal`, in which `Kept` means "kept for an export".
 //!
 //! An application that embeds the engine may not support exports. The replica is then deleted without an export when `Leave` is
 //! called (cases 1 and 2), or follows its group at once (case 3).
@@ -92,9 +92,9 @@ impl<P, R> Replica<P, R> {
     /// 3. The former leader applies its whole log, and reports success for a write that the group does not have.
     pub(super) fn fail_requests_before_export(&mut self, turn: &mut Turn<P, R>) {
         self.fail_requests(turn, &ReadError::Stateless(self.group));
-        // Proposals that are already in the log wait for their results in the group's `ApplyState`. `Attach` replaces that state with an
-        // empty one, which fails those proposals. A replica that is moving to another shard has no `ApplyState`, and repeats this call
-        // when it gets that state back.
+        // The worker that applies entries keeps an `ApplyState` for each group, in which the appended proposals wait for their results.
+        // The task `Attach` replaces it with an empty one, which fails those proposals. During a move to another shard, the worker has no
+        // `ApplyState` for the group. This method is then called again when the move ends.
         if !self.is_moving() {
             let task = ApplyTask::Attach(self.group, ApplyState::default());
             turn.out.apply.push(task);
@@ -157,14 +157,16 @@ impl<P, R> Replica<P, R> {
         true
     }
 
-    /// Runs whenever the shard collects the replica's output, and does nothing for a healthy replica. Its three branches handle:
+    /// Handles three situations, one in each branch:
     ///
-    /// - A `Leave` call that waits for an export.
-    /// - A conflict that stops the replica.
-    /// - The end of a conflict.
+    /// - A `Leave` call waits for an export.
+    /// - A conflict stops the replica.
+    /// - A conflict has ended.
+    ///
+    /// The shard calls this whenever it collects the replica's output. The call does nothing for a healthy replica.
     pub(super) fn handle_conflict_or_waiting_leave(&mut self, turn: &mut Turn<P, R>) {
         if let Some(reported_membership) = self.raft.membership_after_export() {
-            // The replica awaits its export and deletion. If the application supports no exports, a waiting `Leave` call deletes it.
+            // The replica is in `Phase::Exporting`. If the application supports no exports, a waiting `Leave` call deletes it.
             let is_leaving =
                 self.has_transition(|transitions| !transitions.leave_callers.is_empty());
             if is_leaving && !turn.supervision.exports_enabled() {
@@ -175,8 +177,8 @@ impl<P, R> Replica<P, R> {
         } else if self.withdrawal() == Some(Withdrawal::Conflict)
             && self.is_uncounted_or_rejoining()
         {
-            // The conflict has ended, but the replica still may not serve. Either it is rejoining its group, or it is *uncounted*: its
-            // disk was wiped, so the group does not count it as a member. That reason replaces `Withdrawal::Conflict`.
+            // The conflict has ended, but another reason keeps the replica from serving, and is reported in its place. Either the replica
+            // is joining its group again, or it is *uncounted*: its disk was wiped, so the group does not count it as a member.
             self.stop_serving(turn, self.withdrawal_during_rejoin());
         }
     }

@@ -117,12 +117,12 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // A node that leads too many groups offers some leaderships to other nodes. A leadership that `node` has handed over unasked,
-        // as at a shutdown, is exempt from those offers. The exemption ends here, because `node` may restart and be able to lead again.
+        // A node that leads too many groups offers some leaderships to its peers. It does not offer those that a peer has handed over
+        // unasked, as at a shutdown. The leaderships from `node` may be offered from here on, because `node` may restart and lead again.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             if replica.raft.configuration().contains(node) {
-                replica.fail_forwarded(turn, node);
+                replica.fail_forwarded(turn, node); // fails the proposals that were forwarded to `node`
                 replica.step(turn, Input::PeerDown(node));
             }
         }
@@ -148,6 +148,7 @@ impl<P, R> Shard<P, R> {
         }
         self.fail_removals(&error);
         let out = &mut self.turn.out;
+        // The callbacks of unanswered bootstrap and import requests are in three lists.
         let in_flight_replies = self.in_flight.drain(..).flat_map(|batch| batch.replies);
         let creation_replies = self
             .creation_writes

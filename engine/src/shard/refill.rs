@@ -58,8 +58,8 @@ enum Remedy {
 pub(super) enum Failure {
     /// Its state or its log is unusable.
     State(GroupError),
-    /// A *withdrawal*: its data is intact, but it must not serve, for example because it has to rejoin its group. Other modules
-    /// pass this reason to `stop_serving`. It starts no repair.
+    /// A *withdrawal*: the replica's data is intact, but the replica must not serve, for example because it has to rejoin its group.
+    /// Other modules pass this reason to `stop_serving`. A withdrawal starts no repair.
     Withdrawn(Withdrawal),
 }
 
@@ -90,10 +90,10 @@ impl Failure {
 pub(super) struct Failures {
     /// The reason why the replica does not serve. It is cleared when the state is repaired.
     current: Option<Failure>,
-    /// The index at which the state last failed, and the remedy that was chosen. It outlasts the repair, so that another failure at
-    /// that index leads to the next remedy.
+    /// The index of the entry at which the state machine last failed, and the remedy that was chosen. The value is kept after the
+    /// repair, so that another failure at that entry leads to the next remedy.
     last_attempt: Option<(Index, Remedy)>,
-    /// The number of rounds that have not got past the index in `last_attempt`.
+    /// The number of rounds that have failed to repair the failure in `last_attempt`.
     failed_rounds: u32,
     /// The ticks until the next round, or 0 if none is scheduled.
     pub wait_ticks: u32,
@@ -172,17 +172,17 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the apply stage's report that it has halted this group at `index`.
     ///
-    /// The report is outdated in two cases:
+    /// The report normally starts a remedy. No remedy is needed if the replica has already given up the failed state:
+    ///
     /// - The replica has meanwhile become a witness (a voter without state).
     /// - The replica already needs or restores a snapshot (`awaits_state`).
     ///
-    /// An outdated report starts no remedy, and the apply stage is told to resume. That is safe, because the apply stage gets no
-    /// further entry until a new state is in place.
+    /// In those cases, the apply stage is told to resume. That is safe, because it gets no further entry until a new state is in place.
     pub(super) fn on_halted(&mut self, turn: &mut Turn<P, R>, index: Index, error: GroupError) {
         if self.is_witness || self.awaits_state() {
             if self.raft.log().needs_snapshot() {
                 // The Raft core already waits for a snapshot, but must still learn that the state has failed. Otherwise:
-                // 1. The core knows only one reason for its wait: a log entry is unreadable.
+                // 1. The core waits for the snapshot only because a log entry is unreadable.
                 // 2. A leader overwrites that entry, which ends the wait.
                 // 3. The replica continues with the failed state.
                 self.step(turn, Input::StateLost(None));
@@ -223,8 +223,8 @@ impl<P, R> Replica<P, R> {
         };
         let group = self.group;
         tracing::error!(%group, %index, %error, "a replica cannot go on with its state: {next_step}");
-        // Committed entries are held back from the apply stage while a configuration change takes effect. The held entries and
-        // their changes were meant for the failed state, so both are dropped.
+        // While a configuration change takes effect, committed entries wait in `held_apply_tasks`, and the configuration changes
+        // among them in `committed_changes`. Both were meant for the failed state, so both are dropped.
         self.transitions().held_apply_tasks = None;
         self.transitions().committed_changes.clear();
         self.step(turn, input);
@@ -285,8 +285,10 @@ impl<P, R> Replica<P, R> {
         turn.out.wants_turn = true; // the shard runs its loop again at once, without waiting for an input
     }
 
-    /// Handles an entry that the log cannot read. The Raft core has already handled the read error. If the entry is unapplied, the core
-    /// has started to wait for a snapshot, so `awaits_state` is true.
+    /// Starts the repair for an entry that the log cannot read.
+    ///
+    /// The Raft core learns of the error before this call. If the entry is not applied yet, the core then waits for a snapshot.
+    /// `awaits_state` therefore shows whether the entry is unapplied.
     pub(super) fn on_unreadable(&mut self, turn: &mut Turn<P, R>, index: Index) {
         let group = self.group;
         let is_entry_unapplied = self.awaits_state();

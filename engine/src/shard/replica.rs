@@ -47,8 +47,8 @@ pub(super) struct Replica<P, R> {
     pub(super) held_proposals: Option<Box<HeldProposals>>,
     /// The tick until which pacing is switched off.
     pub(super) pacing_resumes_at: u64,
-    /// A pending log write for which the shard sends no notification. The replica checks by itself, at its next input, whether that
-    /// write is durable ([`super::durability`]).
+    /// A pending log write whose completion the shard does not report to the replica. Instead, the replica checks at its next input
+    /// whether that write is durable ([`super::durability`]).
     pub(super) polled_write: Option<PolledWrite>,
     /// Open read index requests, each with the reads that wait for it.
     pub(super) read_requests: SmallQueue<ReadRequest<R>>,
@@ -214,7 +214,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn on_applied(&mut self, turn: &mut Turn<P, R>, index: Index) {
         self.step(turn, Input::Applied(index));
         self.serve_reads(turn, index);
-        self.respond_to_changes(turn, index);
+        self.respond_to_changes(turn, index); // responds to the callers of membership changes
         self.compact_witness(turn);
     }
 

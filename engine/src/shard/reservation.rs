@@ -3,8 +3,8 @@
 //! A leader writes a snapshot file when a peer needs entries that are already compacted. After an outage, a peer may need one from
 //! thousands of groups at once. Before the module `snapshots` starts to write such a file, the replica therefore reserves:
 //!
-//! 1. A **transfer slot**, which is a permit for one file to wait for that peer. The slots of each peer are limited. The slot is
-//!    released when the peer has received the file.
+//! 1. A **transfer slot**. Each peer has a limited number of slots, which bounds the files that this node keeps for that peer. The slot
+//!    is released when the peer has received the file.
 //! 2. **Disk space** for the file, from the node's [account of free space](crate::space).
 //!
 //! If either is unavailable, the replica tries again at its next input. The **sweep**, a clean-up that runs about once a second
@@ -130,7 +130,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the transfer has stalled, and has not resumed since. A resumed transfer keeps its count of sweeps.
+    /// Whether the transfer has stalled, and is still not running. Both tests are needed, because a transfer that starts late does not
+    /// reset `sweeps_without_transfer`.
     pub(super) fn has_stalled_transfer(&self) -> bool {
         self.reservation.has_reached_stall_limit() && !self.is_transfer_running()
     }

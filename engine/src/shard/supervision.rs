@@ -71,7 +71,7 @@ impl Supervision {
             .is_some_and(|first| group >= *first)
     }
 
-    /// Returns whether the log has room for this group's new entries. `log_space` is the answer for an ordinary group.
+    /// Returns whether the log has room for this group's new entries. `log_space` is the log's own report, which holds for most groups.
     ///
     /// The log already reports `Full` when only a reserve of disk space is left. Two kinds of group may use that reserve:
     ///

@@ -74,13 +74,15 @@ pub enum Priority {
     /// New data: clients' puts (writes of keys), snapshots that are imported as a new group, and the state of a new replica.
     Puts,
     /// The log entries of a group whose other voters can form a quorum. That group still commits if this node refuses its entries, so
-    /// they are refused first.
+    /// they are refused before any other entries.
     SharedEntries,
     /// Ordinary log entries. Their floor is the reserve.
     Entries,
-    /// The log entries of a group that cannot commit without this node. They may use most of the reserve, because the group could
-    /// otherwise not commit the deletions that free space. New puts are already refused, so the remaining entries are deletions,
-    /// compactions, lease renewals, membership changes, and the entries that precede them in the log.
+    /// The log entries of a group that cannot commit without this node. They may use most of the reserve, so that the group can still
+    /// commit the deletions that free space.
+    ///
+    /// New puts are already refused at this point. The group's entries are therefore deletions, compactions, lease renewals and
+    /// membership changes, or they precede such an entry in the log.
     Freeing,
     /// The entries of the group that holds the cluster's metadata.
     Control,

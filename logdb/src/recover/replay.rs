@@ -18,6 +18,12 @@
 //!   after one idle second, and at a clean shutdown. That batch's header proves that the previous batch was synced.
 //! - A clean shutdown is recorded in the index file of the last used segment. The log then ends with the last batch that this file
 //!   lists. Any bytes in later, preallocated segments were never part of the log.
+//!
+//! # Repairs
+//!
+//! After corruption, an operator can run a *repair*, which records its results in `scan.repairs`. Each later replay skips the corrupt
+//! regions. It also *quarantines* the affected groups, that is, it discards their entries. A repair's quarantines take effect after the
+//! batch `repair.through`, which was the log's last batch at the time of the repair.
 
 use super::Scanner;
 use super::scan::{
@@ -33,7 +39,7 @@ use crate::segment_reader::SegmentReader;
 pub(super) struct End {
     segment: SegmentId,
     pub(super) offset: u64,
-    /// The reason, which may be harmless, such as a full segment. It is reported only if the log should have continued.
+    /// The reason. Despite its type, it may be harmless, such as a full segment. It is reported only if the log should have continued.
     damage: Damage,
 }
 
@@ -106,8 +112,8 @@ impl Scanner<'_> {
             if is_first {
                 let first = found.first_sequence();
                 let list = scan.repairs.list.iter();
-                // An operator's repair of corruption is replayed after batch `through`, the last batch at that time. The repairs before
-                // the first batch are skipped: their segments were freed, and newer batches supersede them.
+                // A repair from before the log's first remaining batch counts as applied already. Its segments were freed, and newer
+                // batches supersede it.
                 scan.repairs_applied = list.take_while(|repair| repair.through < first).count();
             }
             offset = apply_region(scan, reader, &found, offset);

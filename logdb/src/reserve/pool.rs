@@ -1,5 +1,5 @@
 //! The list of *spares*, and their file names. The log is a sequence of files, called *segments*. A spare is an unused file that will
-//! become a segment.
+//! become a segment. A segment may have an *index file*, a summary that recovery reads instead of the segment.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,10 +15,10 @@ pub(super) struct FilePool {
     pub(super) spares: Vec<String>,
     /// The number in the name of the next new spare.
     pub(super) next_spare: u64,
-    /// The number of requests for disk space that had been refused on this volume at the last check. A higher number at the next check
-    /// means that space is short, and all spares but one are then deleted.
+    /// The volume's count of refused requests for disk space, as last read. If that count has risen at the next check, space is short,
+    /// and all spares but one are deleted.
     pub(super) refusals: u64,
-    /// The segments that have an index file, which recovery reads instead of the segment.
+    /// The segments that have an index file.
     pub(super) indexed: BTreeSet<SegmentId>,
 }
 

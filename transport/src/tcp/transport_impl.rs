@@ -29,9 +29,9 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // Whether this node, after the loss of its disk, may take the place of the member that its groups still list at `address`. That is
-    // safe only if no other process with this node's id (a *twin*) runs there. `is_join_requested` says that an operator has told the
-    // node to join.
+    // After a node has lost its disk, its groups still list it as a member, at `address`. This method returns whether the node may
+    // replace that member. That is safe only if no other process with the same node id (a *twin*) runs there. `is_join_requested` is true
+    // if an operator has told the node to join.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_ruled_out(
             &self.shared.common,

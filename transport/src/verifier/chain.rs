@@ -54,7 +54,7 @@ pub(super) fn run_standard_check(
 }
 
 impl Normalised {
-    /// Verifies the chain with `webpki`, and applies the checks of [`Authorities`] to its trust anchor.
+    /// Verifies the chain with `webpki`, and applies the checks of [`Authorities`] to its trust anchor. `lists` are the revocation lists.
     pub(super) fn run_extended_check(
         &self,
         intermediates: &[CertificateDer<'_>],
@@ -63,6 +63,7 @@ impl Normalised {
         usage: KeyUsage,
         now: UnixTime,
     ) -> Result<(), TlsError> {
+        // The issuer has signed the original leaf, so each algorithm is wrapped to verify the signature over the original bytes.
         let supported = algorithms().all.iter();
         let wrapped: Vec<_> = supported
             .map(|&standard| OriginalBytesAlgorithm {

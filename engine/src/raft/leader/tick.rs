@@ -16,7 +16,7 @@ impl Group {
         if self.election.elapsed >= self.limits.election_ticks {
             self.election.elapsed = 0;
             let lacks_quorum = self.needs_quorum_check() && !self.check_quorum_active();
-            // A recovery has no quorum to check. It needs every survivor instead.
+            // A quorum recovery has no quorum to check. Its leader needs responses from every survivor instead.
             let steps_down = if self.is_recovering() {
                 self.has_silent_survivor()
             } else {
@@ -34,16 +34,17 @@ impl Group {
             self.become_follower(self.hard_state.term, None);
             return;
         }
-        // After a quorum recovery, commits wait until the read lease of any former leader has ended.
+        // After a quorum recovery, commits wait until the read lease of any former leader has ended. This tick may end that wait.
         let was_waiting_for_lease_end = self.awaits_lease_end();
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
         leader.ticks += 1;
-        // A witness (a voter that stores only entry headers) is sent an entry after the other voters have it. The wait for them is
-        // bounded by two periodic samples of the last index: a voter that has not reached the older sample is not waited for.
+        // A witness (a voter that stores only entry headers) is sent an entry only after the voters with data have it. A lagging voter
+        // must not delay the witness for long. The leader therefore samples its last index periodically, and keeps the two newest
+        // samples. With the samples 90 and 100, for example, a witness no longer waits for a voter that lacks entry 90.
         if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
-            // The older sample advances, which may end the wait for a voter. Sending to the witnesses is therefore tried again.
+            // After this new sample, another voter may count as lagging. The leader therefore tries again to send to the witnesses.
             let [_, newer_sample] = leader.recent_last_indexes;
             leader.recent_last_indexes = [newer_sample, self.log.last()];
             leader.schedule_entries(&self.configuration.witnesses);
@@ -51,6 +52,7 @@ impl Group {
         leader.heartbeat_elapsed += 1;
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
             leader.heartbeat_elapsed = 0;
+            // A busy group may skip these heartbeats, because its appends replace them. An idle group may *quiesce*: pause all heartbeats.
             let is_skipped = leader.try_skip_heartbeats(self.log.last(), &self.limits);
             if self.maybe_quiesce() {
                 return;
@@ -62,7 +64,7 @@ impl Group {
         if was_waiting_for_lease_end {
             self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
         }
-        // The periodic work of the extensions.
+        // The leader's other periodic work, which the modules of these methods describe.
         self.prune_term_marks();
         self.record_incarnations();
         self.maybe_leave_joint();
@@ -72,9 +74,9 @@ impl Group {
 
     /// Whether this leader commits with the survivors of a quorum recovery, in place of a quorum.
     ///
-    /// The result turns false as soon as enough members are removed that the survivors are a quorum (`recovery_commit_limit` is then
-    /// `None`). Check-quorum must apply again from then on. A leader that lost a survivor would otherwise never step down, and would
-    /// prevent another recovery.
+    /// Each removal of a lost member shrinks the group, until the survivors are a quorum. `recovery_commit_limit` is then `None`, and
+    /// the result is false, so that check-quorum applies again. A leader that lost a survivor would otherwise never step down, and
+    /// would prevent another recovery.
     pub(in crate::raft) fn is_recovering(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -94,8 +96,12 @@ impl Group {
 
     /// Returns whether a quorum has responded since the last check, and starts the next period (thesis §6.2).
     ///
-    /// A voter does not count if a pending change takes its vote away, and it has also declined this leader's snapshot. Its node may
-    /// have deleted the replica already, and created an empty one. That replica responds, but cannot help to commit any entry.
+    /// A voter's responses do not count if both of these hold:
+    ///
+    /// - A pending configuration change takes its vote away.
+    /// - It has declined this leader's snapshot.
+    ///
+    /// That voter's node may already have replaced its replica with an empty one, which responds but cannot help to commit any entry.
     fn check_quorum_active(&mut self) -> bool {
         let pending = self.pending_configuration();
         let is_losing_vote = |id| pending.as_ref().is_some_and(|(_, next)| !next.votes(id));

@@ -4,10 +4,11 @@
 //! asking. In both cases, the caller gets its response when the replica has been deleted.
 //!
 //! A request may arrive during a **rejoin**, in which the node deletes a replica that the group cannot trust, and joins with a new one.
-//! There are two kinds ([`super::pending_rejoin`]):
+//! There are two kinds of rejoin ([`super::pending_rejoin`]):
 //!
-//! - An **automatic rejoin** usually follows a wiped or rolled-back disk. `raft.rejoins_as()` is `Some` while it lasts.
-//! - A **rejoin after quarantine** follows damage to the log.
+//! - An **automatic rejoin** usually follows a wiped or rolled-back disk. The leader would ignore a request to leave during such a
+//!   rejoin, so the request waits until the rejoin has ended. `raft.rejoins_as()` is `Some` meanwhile.
+//! - A **rejoin after quarantine** follows damage to the log, through which the replica may have lost a vote or an entry.
 
 use crate::error::LeaveError;
 use crate::raft::extensions::joining::DesiredMembership;
@@ -24,7 +25,7 @@ impl<P, R> Shard<P, R> {
         if let Some(rejoin) = self.pending_rejoin(group)
             && rejoin.is_automatic
         {
-            // The leader would ignore a request to leave during the rejoin, so the node asks when the rejoin has ended.
+            // The old replica or its files are being deleted, and the new replica does not exist yet. The new one takes over this caller.
             rejoin.leave_callers.push(reply);
             return;
         }
@@ -36,7 +37,7 @@ impl<P, R> Shard<P, R> {
                 removing.leave_callers.push(reply); // the caller waits for the deletion that is already running
                 return;
             }
-            Ok(()) // the node has left: the log has deleted the replica, and only the clean-up of its files has failed
+            Ok(()) // the node has left: the replica is gone from the log, and only the clean-up of its files has failed
         } else if let Some(replica) = self.groups.get_mut(&group) {
             return replica.on_leave(turn, reply);
         } else if self.left_groups.contains_key(&group) {
@@ -51,8 +52,8 @@ impl<P, R> Shard<P, R> {
 impl<P, R> Replica<P, R> {
     /// Starts to leave the group. The caller waits in `transitions().leave_callers` until the replica has been deleted.
     fn on_leave(&mut self, turn: &mut Turn<P, R>, reply: LeaveReply) {
-        // An *export* saves a replica's data to a file, and then deletes the replica. A replica whose log conflicts with the group's
-        // cannot ask for its removal, so it leaves by an export. The same holds for a replica that already awaits an export.
+        // A replica whose log has diverged from the group's cannot ask for its removal. It is deleted after an *export*, which saves its
+        // data to a file. The condition is true for such a replica, and for one that already awaits its export and deletion.
         if self.try_leave_by_export(turn) {
             self.transitions().leave_callers.push(reply);
             return self.mark_dirty(turn); // makes the shard collect the replica's output
@@ -71,7 +72,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Whether the replica can be deleted without its group's consent. All of these must hold:
-    /// - It is joining, and has no entries. `Deletion::OnRequest` marks the lifecycle phases in which that holds.
+    /// - It is joining, and has no entries. Only then does its phase (the stage of its life) have the right `Deletion::OnRequest`.
     /// - It cannot count towards a quorum yet. A witness (a voter without data) may count even while it is joining.
     /// - It knows no leader. A replica that knows one is already a member, so the group must remove it first.
     fn may_leave_unilaterally(&self) -> bool {
@@ -96,7 +97,7 @@ impl<P, R> Replica<P, R> {
         self.transitions().join_callers.clear();
         self.transitions().leave_callers.clear();
         let should_delete = self.may_leave_unilaterally();
-        // A rejoin of either kind is not cancelled, because the node has started it by itself.
+        // The node starts a rejoin by itself, so a caller cannot cancel it. During a rejoin, the replica keeps asking to join.
         let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
         self.set_desired_membership(
             turn,

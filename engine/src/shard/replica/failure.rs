@@ -15,7 +15,7 @@ use crate::traits::LogError;
 impl<P, R> Replica<P, R> {
     /// Fails all waiting proposals, reads and membership changes. The reads get `error`, and the proposals get an unknown outcome.
     pub(in crate::shard) fn fail_requests(&mut self, turn: &mut Turn<P, R>, error: &ReadError) {
-        self.held_proposals = None; // not passed to Raft yet; `fail_proposals` responds to their clients too
+        self.held_proposals = None; // proposals that a leader has delayed; `fail_proposals` responds to their clients too
         let latest_arrival_tick = u64::MAX; // selects all proposals
         self.fail_proposals(turn, latest_arrival_tick);
         let out = &mut turn.out;
@@ -31,6 +31,7 @@ impl<P, R> Replica<P, R> {
             .flat_map(std::mem::take);
         out.refused
             .extend(detached_proposals.map(|(_, _, waiter)| (waiter, ProposeError::Unknown)));
+        // A membership change is *proposed* until its log index is known, and *appended* afterwards.
         let proposed = std::mem::take(&mut transitions.proposed_changes).into_values();
         let proposed = proposed.map(ProposedChange::into_response);
         let appended = std::mem::take(&mut transitions.appended_changes).into_values();

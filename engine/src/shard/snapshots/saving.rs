@@ -5,6 +5,8 @@
 //!
 //! A save is a task for the **apply stage**, the worker that runs the state machine. It covers all entries that were submitted to
 //! that worker before it. `log.applying()` is the index of the last such entry.
+//!
+//! `self.snapshots` is the replica's record of its saves. `self.snapshots.index()` is the index of its newest snapshot.
 
 use crate::raft::effects::Snapshot;
 use crate::shard::replica::Replica;
@@ -48,7 +50,8 @@ impl<P, R> Replica<P, R> {
         let Some(term) = self.raft.log().term(index) else {
             return;
         };
-        // A state that still replays the log can be older than the stored membership. Such a state must not be saved. Otherwise:
+        // While the state machine replays the log, as after a restart, the membership may come from an entry after `index`. No snapshot
+        // may start then. Otherwise:
         // 1. The snapshot has a membership from after its last entry.
         // 2. A peer installs it, and then votes and campaigns under a change that its log lacks.
         if index < self.raft.membership().index {
@@ -122,8 +125,8 @@ impl<P, R> Replica<P, R> {
         snapshots.is_save_running = true;
         snapshots.was_last_save_flush = true;
         snapshots.keep_files_from = keep_files_from;
-        // `min_index_for_peer` is the index that a snapshot must reach for a waiting peer, or zero. It is cleared if the newest snapshot
-        // reaches it. Otherwise, dropping `newest` below would trigger a needless new snapshot.
+        // A peer's request for a snapshot is recorded in `min_index_for_peer`, as the lowest index that the peer can use. A request that
+        // the newest snapshot has satisfied is cleared here. It would otherwise cause a needless snapshot once `newest` is dropped below.
         if snapshots.min_index_for_peer <= snapshots.index() {
             snapshots.min_index_for_peer = Index::ZERO;
         }
@@ -138,8 +141,8 @@ impl<P, R> Replica<P, R> {
     /// Returns the lowest index at which a snapshot is useful. A snapshot is useful only if the log has all entries after it, so the
     /// result is normally the last compacted index.
     ///
-    /// A pending request to shorten the log (`requested_log_length`) raises the result to the index up to which it will compact. For
-    /// example, keeping 10 of 100 entries gives 90, or less if a peer still needs earlier entries.
+    /// If a request to shorten the log is pending (`requested_log_length`), the result is the last index that this request will compact.
+    /// For example, a request to keep 10 of 100 entries gives 90, or less if a peer still needs earlier entries.
     pub(super) fn oldest_useful_snapshot_index(&self) -> Index {
         let (log, retained_entries) = (self.raft.log(), self.snapshots.requested_log_length);
         // Without a request, `requested_end` is zero and has no effect.

@@ -62,7 +62,7 @@ impl<P, R> Shard<P, R> {
             return;
         };
         if status == SnapshotSending::Completed {
-            replica.reservation.on_transfer_completed(); // frees the replica's transfer slot
+            replica.reservation.on_transfer_completed(); // lets another group prepare a snapshot file for this peer
         }
         // Verification reads the whole file, and most failed transfers are just refusals by a busy peer. A file is therefore verified
         // only if the failure suggests corruption (`Suspect`). A file other than the newest is not verified, because it will be deleted.

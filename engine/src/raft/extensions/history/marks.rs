@@ -4,7 +4,7 @@
 //! different marks for one term have diverged, for example because the group was restored from old disks.
 //!
 //! 1. A new leader adds its mark to its lineage (`create_term_mark`).
-//! 2. It sends each peer a **summary** of its log: the lineage and the last committed entry.
+//! 2. It sends each peer a **summary** of its log: the lineage, and the index and term of the last committed entry (`commit`).
 //! 3. The peer **checks** the leader by comparing that summary with its own (`verdict.rs`).
 //! 4. If they match, the peer follows the leader and adopts its lineage (`adopt_leader_lineage`).
 //!
@@ -19,10 +19,11 @@ use crate::raft::rpc::Rpc;
 use crate::types::{Index, NodeId};
 
 impl Group {
-    /// Returns the membership as the log stores it, with a summary attached that holds the lineage.
+    /// Returns the membership to write to disk. The lineage is attached to it in the form of a summary.
     ///
-    /// In a stored summary, `commit` is not the last committed entry, and is usually zero. Only a joining witness (a voter without data)
-    /// uses it, for its [barrier](crate::raft::extensions::barrier): the log index that a candidate must have reached to get its vote.
+    /// A stored summary uses its field `commit` for another purpose. A joining witness (a voter without data) votes only for a
+    /// candidate whose log has reached a certain index, the [barrier](crate::raft::extensions::barrier). Such a witness stores its
+    /// barrier in `commit`. All other replicas store zero.
     pub(crate) fn stored_membership(&self) -> Membership {
         let membership = self.membership().clone();
         let (barrier_term, barrier_index) = self.barrier_to_store().unwrap_or_default(); // Zeros mean that there is no barrier.
@@ -82,6 +83,9 @@ impl Group {
     }
 
     /// Adopts the lineage of the leader that the replica now follows, if that leader has just passed the check.
+    ///
+    /// `history.pending` is the state of the checks in progress. A successful check leaves the leader and its lineage there, in
+    /// `verified_leader`. The messages of a peer that is not checked yet wait there too, in `deferred`.
     pub(in crate::raft) fn adopt_leader_lineage(&mut self, leader: NodeId) {
         let pending = self.history.pending.as_mut();
         let Some(VerifiedLeader { sender, lineage }) =
@@ -89,7 +93,7 @@ impl Group {
         else {
             return;
         };
-        // `pending` holds the checks in progress. They are over unless some `deferred` messages still wait for their sender's summary.
+        // If no message waits, all checks are over, and their state is dropped.
         self.history
             .pending
             .take_if(|pending| pending.deferred.is_empty());
@@ -98,16 +102,16 @@ impl Group {
         }
         self.history.verified_term_and_incarnation = Some((sender.term, sender.incarnation));
         if self.history.export == Export::Done {
-            // An export is a backup of the state, written before the replica accepts a peer that it cannot check. The state will change
-            // under this leader, so the next such peer requires a new export.
+            // If a peer has pruned the marks that the check needs, the replica accepts that peer only after an *export*: a backup of the
+            // state machine's data. This leader's entries will change that data, so the finished export becomes outdated.
             self.history.export = Export::Unneeded;
         }
         self.history.lineage_to_adopt = None;
-        // A lineage also holds the *founding*: the random number of the leader that wrote entry 1. It differs if the group was
-        // bootstrapped twice.
+        // Besides its marks, a lineage has a *founding*: the random number of the leader that wrote entry 1. Two logs have different
+        // foundings if the group was bootstrapped twice. Below, `lineage` is the leader's, or `None` if the leader has sent none.
         let own = &self.history.lineage;
         let new_lineage = if self.log.commit() > Index::ZERO {
-            // The replica takes the leader's marks, if the leader has sent a lineage. It keeps its own founding, if it knows one.
+            // The replica has committed entries. It takes the leader's marks, but keeps its own founding if it knows one.
             let mut lineage = lineage.unwrap_or_else(|| own.clone());
             lineage.founding = own.founding.or(lineage.founding);
             lineage
@@ -123,8 +127,8 @@ impl Group {
             }
             lineage
         };
-        // The log may end with entries that the leader will replace. The replica keeps its own marks until those entries are replaced,
-        // and the new lineage waits in `lineage_to_adopt`. An immediate adoption would allow this sequence:
+        // If the new marks contradict (`rules_out`) the replica's last entry, the leader will replace the end of this log. Until then,
+        // the replica keeps its own marks, and the new lineage waits in `lineage_to_adopt`. Otherwise:
         // 1. The replica drops the marks of its uncommitted entries, and the leader fails before it replaces those entries.
         // 2. The replica is elected, and commits those entries without marks.
         // 3. A peer with a diverged log finds no conflicting mark, and follows the replica. A snapshot overwrites that peer's state.

@@ -6,8 +6,9 @@
 //! A join has these steps:
 //!
 //! 1. The node creates an empty replica. That replica is **joining** until step 4.
-//! 2. The replica asks the leader for a recent commit index, its **barrier** ([`crate::raft::extensions::barrier`]). It never votes
-//!    without one, because an empty log cannot reveal a candidate that lacks committed entries.
+//! 2. The replica asks the leader for a recent commit index, its **barrier** ([`crate::raft::extensions::barrier`]). A voter must
+//!    reject a candidate that lacks committed entries, and an empty log does not show which entries those are. The replica therefore
+//!    never votes without a barrier.
 //! 3. The replica sends `Join`, and the leader adds the node as a learner.
 //! 4. The replica installs its first snapshot.
 //! 5. The replica sends `Join` again, and the leader promotes it to the requested role.
@@ -120,7 +121,7 @@ impl Group {
             return;
         }
         goal.ticks_until_request = interval;
-        // A replica is quarantined if it may have lost votes or entries. It must leave before it can join again.
+        // A replica is *quarantined* if it may have lost a vote or an acknowledged entry. It must leave before it can join again.
         if self.is_quarantined() {
             self.request_own_removal();
             return;
@@ -137,11 +138,11 @@ impl Group {
         }
     }
 
-    /// Takes the next step of a join without waiting for a tick: announces the learner's format, or asks for promotion. It is called when
-    /// the learner has restored its snapshot, and again when the group has recorded the format.
+    /// Takes a learner's next step towards its promotion, without waiting for a tick.
     ///
     /// A node's [format](crate::raft::extensions::formats) is the newest version of the state machine's commands that it can apply.
-    /// A learner announces its format before it asks for promotion. Otherwise:
+    /// The first call, when the learner has restored its snapshot, announces that format if necessary. The second call, when the group
+    /// has recorded the format, asks for promotion. The opposite order would allow this sequence:
     ///
     /// 1. The learner is promoted, and its node stops before the announcement.
     /// 2. The group has a voter whose format is unknown, so it refuses all commands of newer formats.
@@ -181,10 +182,10 @@ impl Group {
     /// | Wiped, with data | `Join` first. The barrier request follows when the group has removed the earlier incarnation. |
     /// | Wiped witness | Both at once. |
     ///
-    /// A wiped witness cannot delay either request. It needs its barrier early, because it is a voter as soon as it is added again. Its
-    /// `Join` cannot wait for the barrier, because a leader of an earlier release would not respond to its barrier request.
+    /// A wiped witness needs its barrier early, because it is a voter as soon as it is added again. It still sends `Join` without waiting
+    /// for the barrier, because a leader of an earlier release would never respond to its barrier request.
     ///
-    /// A leader sends nothing. It asks only to change its own address, and handles that request itself.
+    /// If this replica is the leader, the request can only be for a new address. The leader handles that request itself, and sends nothing.
     fn send_join_request(&mut self, member: Member) {
         let request = JoinRequest {
             node: self.node,
@@ -220,8 +221,10 @@ impl Group {
         if !is_new_witness {
             return self.send(to, join);
         }
-        // The leader needs a quorum to issue a barrier. Once the witness is added, that quorum may depend on the witness, which cannot
-        // take part without a barrier. The barrier must therefore be on the disk before `Join` is sent.
+        // A new witness sends `Join` only when its barrier is on the disk. Otherwise the group could deadlock:
+        // 1. The leader adds the witness, and from then on may need it for a quorum.
+        // 2. The witness counts for no quorum until it has a barrier.
+        // 3. The leader cannot issue a barrier without a quorum.
         if self.awaits_barrier() {
             // Only the leader can supply the barrier, and it may not be among `peers`. The response to this request lists all members.
             self.send(to, Rpc::MembershipRequest);

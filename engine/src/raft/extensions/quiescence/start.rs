@@ -41,21 +41,21 @@ impl Group {
     /// Whether this leader may quiesce. It must have no pending work, a quorum must be up to date, and each peer must allow it.
     ///
     /// A peer is *up to date* if it is reachable, has the whole log, and has responded to a heartbeat sent after the group's last activity.
-    /// Each peer is in one of three states:
+    /// Whether a peer allows quiescence depends on its state:
     ///
     /// | The peer's state | Meaning | The peer allows quiescence |
     /// |---|---|---|
     /// | Reachable | No message to it is suspected lost. | If it is up to date. |
-    /// | Disconnected | It may have missed a message, as when its connection closes. | If it is a voter with data (`may_lead`). |
+    /// | Disconnected | It may have missed a message, as when its connection closes. | After a delay, if it may campaign (`may_lead`). |
     /// | Reconnected | Its node has connected again, but it has not responded yet. | No. The heartbeats continue until it responds. |
     ///
-    /// `Progress::is_cut_off` is true in the last two states.
+    /// A peer in one of the last two states is *cut off*.
     fn may_quiesce(&self) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
         };
         let last = self.log.last();
-        // `ReadMode::Index` means that reads use ReadIndex, and no leases.
+        // Quiescence is off if reads use leases. `ReadMode::Index` is the mode without leases.
         let is_enabled = self.limits.rest_ticks > 0 && self.limits.reads == ReadMode::Index;
         // `survivors` is set during a forced recovery from the loss of a quorum. `is_leaving` is set while a pending change takes this
         // leader's vote away.
@@ -72,7 +72,7 @@ impl Group {
         };
         // The group may quiesce without a disconnected peer under two conditions:
         // - The leader has first sent heartbeats for an election timeout, because the peer may be up and have missed only one message.
-        // - The peer may lead. Such a peer sends a pre-vote when it returns, which wakes the group. Any other peer sends none.
+        // - The peer may campaign: it is a voter with data. Only such a peer sends a pre-vote when it returns, which wakes the group.
         let has_waited_for_peers = self.quiescence.idle_ticks >= self.limits.election_ticks;
         let may_stay_absent = |id, peer: &Progress| {
             has_waited_for_peers && peer.is_disconnected() && self.configuration.may_lead(id)
@@ -105,8 +105,8 @@ impl Group {
         // 2. The transport's report of the broken connection (`PeerDown`) reaches the follower before that `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
         let is_leader_unconfirmed = self.leader != Some(from) || self.election.is_leader_down;
-        // The leader's log ended at `commit` when it quiesced. If this log is longer, newer entries have overtaken the `Quiesce`.
-        // One of them may remove this replica, and no leader would wake it after that.
+        // The leader's log ended at `commit` when it quiesced. If the follower's log is longer, newer entries have overtaken the
+        // `Quiesce`, and the follower stays awake. One of those entries may remove it from the group, and no leader would then wake it.
         let is_stale = commit < self.log.last();
         self.quiescence.remaining_ticks = 0;
         if !self.follow(from) {
