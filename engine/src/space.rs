@@ -64,20 +64,22 @@ impl From<NoRoom> for io::Error {
 ///
 /// A writer sets its bytes aside with a [`Claim`], so that two writers do not count on the same free space.
 ///
-/// The claim for a snapshot file is a *loan*: the account can demand the file's deletion when space is short (`loans.rs`). The bytes
-/// in such files are *lent*. They count as free for puts and log entries, so that a temporary file does not block those writes.
+/// The claim for a snapshot file is a *loan*: the account can demand the file's deletion when space is short (`space/loans.rs`).
+/// The bytes written to such files are *lent*. They count as free for puts and log entries, so that a temporary file does not block
+/// those writes.
 ///
-/// The priority of a write decides which of four measures of free space applies (`free_bytes_for`):
+/// The free space is computed in four ways, and a write's priority selects one (`free_bytes_for`). The example assumes:
 ///
-/// | Measure | Value | Applies to |
-/// |---|---|---|
-/// | Measured | The file system's last figure, minus the bytes written under claims since | `Control`, `Accepted` |
-/// | Projected | Measured, minus the applied entries that the state machine has yet to write | `Freeing` |
-/// | With loans | Projected, plus the lent bytes | `Puts`, `SharedEntries`, `Entries` |
-/// | Unclaimed | Projected, minus the bytes that are claimed but not written yet | `Spare`, `Optional` |
+/// - The file system reports 1000 MiB as free.
+/// - The state machine has applied 100 MiB of entries that it has yet to write to its files.
+/// - A snapshot file has claimed 80 MiB, and had written 30 MiB of them before the file system's report.
 ///
-/// For example, 1000 MiB are measured, and the state machine has yet to write 100 MiB. A snapshot file has claimed 80 MiB, and has
-/// written 30 MiB of them. The free space is then 900 MiB projected, 930 MiB with loans, and 850 MiB unclaimed.
+/// | Free space | Definition | Example | Applies to |
+/// |---|---|---|---|
+/// | Measured | The file system's last report, minus later writes under claims | 1000 MiB | `Control`, `Accepted` |
+/// | Projected | Measured, minus the bytes that the state machine has yet to write | 900 MiB | `Freeing` |
+/// | With loans | Projected, plus the lent bytes | 930 MiB | `Puts`, `SharedEntries`, `Entries` |
+/// | Unclaimed | Projected, minus the bytes that are claimed but not written yet | 850 MiB | `Spare`, `Optional` |
 pub struct Account {
     /// Measures the volume.
     probe: Box<dyn Fn() -> io::Result<Volume> + Send + Sync>,
@@ -157,7 +159,7 @@ impl Account {
         self.ledger.lock().unstored_bytes = bytes;
     }
 
-    /// Sets the groups that cannot commit without this node, because they have no quorum of voters with free disk space.
+    /// Sets the groups that cannot commit without this node, because too few of their other voters have free disk space.
     /// Their entries may use the reserve, with [`Priority::Freeing`].
     pub fn set_dependent_groups(&self, groups: Arc<BTreeSet<GroupId>>) {
         self.ledger.lock().dependent_groups = groups;

@@ -13,7 +13,8 @@ use crate::types::{HardState, Index};
 /// The writes that a replica has handed to its driver.
 #[derive(Debug)]
 pub(super) struct Writes {
-    /// The hard state in the last write that had one. Its term and commit index never exceed the current ones.
+    /// The hard state (term, vote and commit index) that was last handed to the driver. Its term and commit index never exceed the
+    /// current ones.
     pub hard_state: HardState,
     /// The number of the last write. The first write has number 1.
     pub last_number: u64,
@@ -25,7 +26,7 @@ pub(super) struct Writes {
 #[derive(Debug)]
 pub(super) struct PendingWrite {
     pub number: u64,
-    /// The log's last index after this write. A truncation lowers it, so that the write never counts for replacement entries.
+    /// The log's last index after this write. A truncation lowers it; see `Group::on_truncate`.
     pub last: Index,
     /// The candidate's own vote, which counts when this write is durable.
     pub own_vote: Option<OwnVote>,
@@ -116,8 +117,8 @@ impl Group {
         for write in self.writes.pending.iter_mut() {
             write.last = write.last.min(first_truncated.prev());
         }
-        // `history` lists the leaders that wrote this log, so that replicas can detect diverged logs. After a truncation, the current
-        // leader supplies the end of the log, so the replica adopts that leader's list.
+        // Replicas detect diverged logs by comparing their `history`, the list of the leaders that wrote each log. The current leader
+        // replaces the truncated entries, so this replica must adopt that leader's list.
         self.history.on_tail_replaced();
     }
 

@@ -47,8 +47,8 @@ impl Group {
         // peer gets all later entries from this log.
         let last_unavailable = self.log.state_floor();
         let min_index = match peer.state_missing {
-            // The peer has requested a snapshot at index `requested` or later. The snapshot must also include the latest membership change
-            // (`membership.index`). An older snapshot may date from before the peer was removed and added again.
+            // The peer has requested a snapshot at index `requested` or later. The snapshot must also include the latest membership
+            // change (`membership.index`), because the peer may have been removed and added again since an older snapshot.
             Some(requested) => requested.max(last_unavailable).max(self.membership.index),
             None => last_unavailable,
         };
@@ -213,8 +213,8 @@ impl Group {
         }
         self.lifecycle.become_member();
         self.log.restart_after(index, term);
-        // `history` lists the leaders that wrote this log. Replicas compare these lists to detect diverged logs. This replica's list
-        // may describe the discarded entries, so it adopts the current leader's list.
+        // Replicas detect diverged logs by comparing their `history`, the list of the leaders that wrote each log. This replica's
+        // list may describe the discarded entries, so the replica must adopt the current leader's list.
         self.history.on_tail_replaced();
         for write in self.writes.pending.iter_mut() {
             write.last = Index::ZERO; // the snapshot has replaced the entries of this write

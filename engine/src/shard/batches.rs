@@ -3,9 +3,10 @@
 //! A shard is an event loop that runs many replicas, and a **turn** is one iteration of that loop. A replica's Raft logic, its **core**,
 //! does no I/O. It returns **effects** instead, such as log writes and messages. A batch passes through three functions:
 //!
-//! 1. `collect_effects` takes the effects of each **dirty** replica, which is one that may have any.
-//! 2. `submit_batch` returns the writes to the shard's caller, which appends them to the log. The batch is then **in flight**, and is
-//!    identified by its sequence number, the **ticket**.
+//! 1. `collect_effects` takes the effects of the replicas. It gathers their data for the log in a `MergedWrites`, and the work that
+//!    must wait for that data in a `BatchInFlight`.
+//! 2. `submit_batch` puts the data into the turn's output (`turn.out`), from which the shard's caller appends it to the log. The
+//!    batch is then **in flight**, and is identified by its sequence number, the **ticket**.
 //! 3. `on_durable` releases the waiting work in a later turn.
 
 use std::collections::BTreeMap;
@@ -26,8 +27,8 @@ pub(super) struct BatchInFlight {
     pub(super) ticket: u64,
     /// The tick in which the batch was submitted to the log.
     pub(super) queued_at: u64,
-    /// The notifications to deliver when the batch is durable, as `(group, write number)`. Each tells a core that one of its writes has
-    /// completed. A core numbers its own writes, independently of tickets. The written data is not kept here.
+    /// The cores to notify when the batch is durable, as `(group, write number)`. Each core numbers its own writes, independently of
+    /// tickets. This field holds no data for the log.
     pub(super) writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     pub(super) messages: Vec<Envelope>,
@@ -42,10 +43,12 @@ pub(super) struct BatchInFlight {
 }
 
 impl<P, R> Shard<P, R> {
-    /// Passes the queued inputs (*steps*) to their replicas, collects the effects of all dirty replicas, and submits one batch.
+    /// Passes the queued inputs (*steps*) to their replicas, collects the effects of those and of all *dirty* replicas, and submits
+    /// one batch. A replica is dirty if it may have effects that are not collected yet.
     pub(super) fn collect_effects(&mut self) {
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
+        // The metadata writes come first. They remove a group, create one, or change its description (`meta`).
         let mut meta_writes = Vec::new();
         self.take_removal_writes(&mut batch, &mut meta_writes);
         for (write, reply) in self.creation_writes.drain(..) {
@@ -69,9 +72,8 @@ impl<P, R> Shard<P, R> {
         self.run_queue(|replica, turn| {
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
-                // A replica learns that its write is durable in one of two ways. Normally it checks that itself, at its next input.
-                // If work waits for the write, the replica *subscribes*: it adds itself to the batch's `writes`, and `on_durable`
-                // notifies it.
+                // A replica normally finds out at its next input that its write is durable. If work waits for the write, this call
+                // adds the replica to the `writes` of that write's batch, so that `on_durable` notifies it at once.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
@@ -88,7 +90,7 @@ impl<P, R> Shard<P, R> {
     fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !writes.is_empty() {
-            // The module `pacing` tracks which groups write. It delays a busy group's proposals only while several groups compete.
+            // `log_writers` records which groups write, so that `pacing` can delay a busy group's proposals while others compete.
             self.turn.supervision.log_writers.on_batch(&writes);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
@@ -171,8 +173,8 @@ impl<P, R> Shard<P, R> {
 /// The writes of one turn, merged into one for each group.
 pub(super) struct MergedWrites {
     all: Vec<GroupWrite>,
-    /// The positions in `all` of the *metadata writes*, which create or remove a group, or change its description. A linear search for
-    /// each write would take quadratic time after a bootstrap of thousands of groups.
+    /// The position in `all` of each group's metadata write. A linear search for each write would take quadratic time after a
+    /// bootstrap of thousands of groups.
     meta_positions: BTreeMap<GroupId, usize>,
 }
 

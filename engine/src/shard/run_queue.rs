@@ -127,17 +127,20 @@ impl<P, R> Shard<P, R> {
         let ranges_by_group = queue
             .ranges
             .chunk_by(|left, right| left.group == right.group);
-        // Each iteration of the loop handles one group. It first prefetches the data of later groups into the CPU cache, which affects
-        // only the speed. The next three variables are the cursors of that prefetching.
+        // Each iteration of the loop runs one group's steps. Before that, it prefetches data for later iterations into the CPU cache,
+        // which affects only the speed. The prefetching has three cursors:
+        // - `later_groups` yields the groups after the current one, whose replicas are prefetched.
+        // - `groups_to_look_up` yields the groups whose slots in `self.groups`, the table of replicas, are prefetched.
+        // - `ranges_done` is the current position in `queue.ranges`, from which later steps are found.
         let mut later_groups = ranges_by_group.clone();
-        // The look-ups in advance skip the first three groups, which `groups.prefetch` reaches at once.
+        // The first three groups are skipped, because the first iteration looks them up anyway.
         let mut groups_to_look_up = ranges_by_group
             .clone()
             .skip(3)
             .map(|ranges| ranges[0].group);
         let mut ranges_done = 0_usize;
         for (groups_done, ranges) in ranges_by_group.enumerate() {
-            // Prefetch the slots of the next batch of groups in `self.groups`, the table of replicas.
+            // Prefetch the table slots of the next `LOOKUP_BATCH` groups.
             if groups_done % LOOKUP_BATCH == 0 {
                 self.groups
                     .prefetch_table_entries(groups_to_look_up.by_ref().take(LOOKUP_BATCH));
@@ -146,9 +149,9 @@ impl<P, R> Shard<P, R> {
             later_groups.next(); // skips the current group
             self.groups
                 .prefetch(later_groups.clone().map(|ranges| ranges[0].group));
-            // Prefetch later steps and their messages. The cursor `ranges_done` advances once for each range of the current group.
+            // Prefetch later steps and their messages, once for each range of the current group.
             for _ in ranges {
-                // Returns the first step of the range that is `distance` ranges after the cursor.
+                // Returns the first step of the range at position `ranges_done + distance`.
                 let step_ahead = |distance: usize| {
                     queue
                         .steps

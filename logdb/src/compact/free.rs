@@ -1,7 +1,11 @@
 //! Frees old *segments*, the files of the log that all groups share. The file of a freed segment is reused or deleted.
 //!
-//! A segment holds *batches*, each of which is one write of many records. A segment is *dead* when later records supersede all of its
-//! own. Each batch's header names the oldest segment that is still needed, and thereby declares all older segments unneeded.
+//! A segment holds *batches*. A batch is one write of many records, and starts with a *header*. A segment is *dead* when all its
+//! records are superseded by later ones. Each header names the oldest segment that is still needed, and thereby declares all older
+//! segments unneeded.
+//!
+//! The `Compactor` is the log's background work that frees segments. It is distinct from Raft's log compaction, in which one group
+//! discards its old entries.
 //!
 //! # When a segment is freed
 //!
@@ -30,8 +34,8 @@ use super::Compactor;
 use crate::reserve::Reuse;
 
 impl Compactor {
-    /// Frees the segments that two durable headers have declared unneeded, and tells the observer (the engine) which compacted
-    /// entries no longer take disk space.
+    /// Frees the segments that two durable headers have declared unneeded. Then tells the observer (the Raft engine) up to which index
+    /// each group's discarded entries have left the disk.
     pub(super) fn free_dead_segments(&self) {
         let mut retired = Vec::new(); // unmapping a segment takes milliseconds, so these are dropped after the lock is released
         let reclaimed = {
@@ -49,9 +53,9 @@ impl Compactor {
                     .retire(segment.id, segment.file_bytes, reuse);
                 retired.push(segment);
             }
-            // `reclaiming` tracks the entries that groups have discarded by Raft's log compaction. The observer is told of an entry when
-            // two conditions hold: its segment is freed, and the record of its compaction is durable. `awaits_durability` means that
-            // some entries lack only the second condition.
+            // `reclaiming` tracks the entries that groups have discarded by Raft's log compaction. An entry is reported to the
+            // observer when its segment is freed, and the record that discards it is durable. `awaits_durability` means that some
+            // entries wait only for that record.
             if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }

@@ -12,8 +12,8 @@
 //!
 //! The replica therefore leaves the group, and joins again, in four steps:
 //!
-//! 1. It asks the leader for the current commit index, which a quorum confirms. This index is its [barrier](super::barrier). The
-//!    replica trusts only members that have applied the log up to the barrier.
+//! 1. It asks for the current commit index, which the leader confirms with a quorum. This index is the replica's
+//!    [barrier](super::barrier). The replica trusts only members that have applied the log up to the barrier.
 //! 2. It proposes its own removal.
 //! 3. It asks each member for the membership that it has applied. A member that has applied the removal responds with a
 //!    `RemovalNotice`.
@@ -38,8 +38,8 @@ use crate::types::{Index, NodeId, Term};
 
 /// The number of rounds between two proposals of the removal, once a removal notice has arrived. Until then, each round has a proposal.
 ///
-/// A notice does not make further proposals unnecessary. The group may have added the node again since that notice, and the notices
-/// would then never reach a quorum.
+/// The proposals continue after a notice, because the group may have added the node again since. Without another removal, the
+/// remaining members would then never send their notices.
 const ROUNDS_PER_PROPOSAL: u32 = 4;
 
 /// The state of a quarantined replica.
@@ -47,10 +47,11 @@ const ROUNDS_PER_PROPOSAL: u32 = 4;
 pub(in crate::raft) struct Quarantine {
     /// The latest term in which a leader has sent a message, and that leader.
     latest_leader: Option<(Term, NodeId)>,
-    /// The highest commit index in a response to a barrier request. The proposal of the removal carries this index, and the leader
-    /// refuses the proposal if the membership has changed at a later index.
+    /// The highest commit index in a response to a barrier request. The replica repeats that request, so it gets several responses.
+    /// After responses with 30 and 45, the barrier stays at the lowest index, 30, and this field is 45.
     ///
-    /// The barrier itself is the lowest index in those responses. After responses with 30 and 45, it is 30, and this field is 45.
+    /// The proposal of the removal carries this index, and the leader refuses the proposal if the membership has changed at a later
+    /// index.
     highest_barrier_index: Index,
     /// The number of rounds so far. The first round begins when the replica has its barrier.
     rounds: u32,
@@ -119,7 +120,8 @@ impl Group {
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
-                // A quarantined replica may have lost its log, so it cannot tell whether the sender has all committed entries.
+                // The last argument assumes the worst: without a reliable log, this replica cannot check that the sender has all
+                // committed entries.
                 self.on_membership_report(
                     from,
                     term,

@@ -8,8 +8,8 @@
 //! 3. A replica wakes at a request or a message, or when it loses the connection to its leader or follower. One replica wakes
 //!    another with a `WakeUp` message. Without any such event, the quiescence times out after some hours.
 //!
-//! The public API says "rest" for quiescence. `Limits::rest_ticks` is the length of a quiescence, and 0 disables it. The public form of
-//! the `Quiesce` message is `Message::Rest`.
+//! The public API says "rest" for quiescence, as in `Message::Rest`. `Limits::rest_ticks` is the timeout of step 3, and 0 disables
+//! quiescence.
 //!
 //! Only timers are suspended: a quiesced replica handles a vote request or any other message as usual. No safety rule therefore
 //! depends on quiescence. A leader that uses read leases never quiesces, because heartbeats renew its lease.
@@ -35,7 +35,8 @@ pub(in crate::raft) struct Quiescence {
     /// Ticks until the quiescence ends by itself. It is 0 while the replica is awake.
     pub remaining_ticks: u32,
     /// The leader that has quiesced this follower. The field stays set after the follower wakes, so that `check_leader_silence` can
-    /// still watch that leader's node. It is cleared when that leader sends another message, or when the election timer restarts.
+    /// still start an early election if that leader's node is silent. The field is cleared when that leader sends another message, or
+    /// when the election timer restarts.
     pub leader: Option<NodeId>,
     /// On a leader, the ticks since the last input that wakes a replica, such as a client's request.
     pub idle_ticks: u32,
@@ -59,9 +60,10 @@ impl Group {
         self.quiescence.remaining_ticks > 0
     }
 
-    /// Records the ticks that the caller has skipped. `ticks_left` is the result of `skippable_ticks` minus those ticks.
+    /// Records the ticks that the caller has skipped. For example, if `skippable_ticks` has returned 100 and the caller has skipped 30
+    /// ticks, `ticks_left` is 70.
     ///
-    /// A leader adds the skipped ticks to its tick count. For a reachable peer, they do not count as time without a response.
+    /// A leader adds the skipped ticks to its tick count, but does not count them as silence of a reachable peer.
     pub(crate) fn advance_quiescence(&mut self, ticks_left: u32) {
         let skipped = self.quiescence.remaining_ticks.saturating_sub(ticks_left);
         self.quiescence.remaining_ticks -= skipped;
@@ -84,8 +86,8 @@ impl Group {
 
     /// Whether the replica needs ticks for work other than heartbeats and the election timer.
     fn needs_ticks(&self) -> bool {
-        // With read leases, a follower promises its leader not to vote for one election timeout. The promise is not stored, so a
-        // restarted replica assumes that it has made one. The timer therefore runs after a restart even if leases are disabled.
+        // With read leases, a follower promises its leader not to vote for one election timeout, and a timer measures that time.
+        // The promise is not stored, so the timer also runs after each restart, even if leases are disabled.
         let is_promise_timer_running = self.election.promise_elapsed < self.limits.election_ticks;
         !self.writes.pending.is_empty()
             || is_promise_timer_running

@@ -1,6 +1,10 @@
 //! The limit on the total size of a leader's unapplied proposals.
 //!
-//! A proposal reserves its bytes before it is appended, and releases them when it is applied.
+//! A proposal passes through three calls:
+//!
+//! 1. `reserve_bytes` checks the limit, and reserves the proposal's size. The proposal has no log index yet.
+//! 2. `assign_reservation` links that reservation to the proposal's index, right after the leader has appended the entry.
+//! 3. `release_reservations` releases the bytes once that index is applied.
 
 use super::Leader;
 use crate::raft::effects::Refusal;

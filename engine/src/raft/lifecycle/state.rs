@@ -50,21 +50,21 @@ struct Details {
 struct AwaitingMembership {
     /// The barrier, or the state of the request for it. The barrier protects the replica from outdated peers:
     ///
-    /// - A joining replica votes only for a candidate whose log and applied configuration both reach the barrier. Its node may have
-    ///   been a member before, and the candidate must have the committed entries that the node acknowledged then.
-    /// - A quarantined replica accepts a removal notice only if the sender has applied up to the barrier. An older notice may concern
-    ///   an earlier removal, after which the replica has rejoined.
+    /// - A joining replica votes only for a candidate whose log and applied configuration both reach the barrier. This node may have
+    ///   acknowledged entries as an earlier member, and the candidate must have those that were committed.
+    /// - A quarantined replica accepts a removal notice only if the sender has applied up to the barrier. Any other notice may report
+    ///   an earlier removal, after which this node has rejoined.
     barrier: Barrier,
-    /// The highest log index that a leader has reported to this joining replica. Two messages report one: an append has the commit
-    /// index, and the response to a forwarded proposal has that proposal's index. The value is `None` until a leader has sent a
-    /// message, and zero after heartbeats alone.
+    /// The highest log index that a leader has reported to this joining replica: the commit index in an append, or the index assigned
+    /// to a proposal that this replica has forwarded. It is `None` until a leader has sent a message, and zero after heartbeats alone.
     ///
-    /// The replica does not know the index of the configuration change that added it, and uses this value as an estimate:
+    /// Once the value is set, the group may count the replica as a member, so the node must not simply delete the replica.
     ///
-    /// - The replica ignores a removal notice from a peer that has applied less, because that peer may not know of the addition.
-    /// - The replica's request to leave carries the index. The leader refuses the request if the membership has changed at a later
+    /// The value also stands in for the index of the configuration change that added the replica, which the replica does not know:
+    ///
+    /// - The replica ignores a removal notice from a peer whose applied index is lower. That peer may not know of the addition.
+    /// - The replica's request to leave carries the value. The leader refuses the request if the membership has changed at a later
     ///   index, so a delayed request cannot remove a node that has rejoined.
-    /// - Once the value is set, the group may count the replica as a member, so the node must not simply delete it.
     leader_reported_index: Option<Index>,
     /// Set for a quarantined replica. The group may still depend on votes or entries that it has lost, so it has to leave first.
     quarantine: Option<Quarantine>,

@@ -108,6 +108,7 @@ impl RaftLog {
         while self.terms.back().is_some_and(|&(first, _)| first >= from) {
             self.terms.pop_back();
         }
+        // The count of rewrites makes the reads from disk that are in progress stale.
         self.rewrites += 1;
         self.cache.truncate(from);
         self.unwritten = blocks_before(&self.unwritten, from);
@@ -115,7 +116,9 @@ impl RaftLog {
         if from <= self.unreadable {
             self.unreadable = Index::ZERO; // that entry is deleted
         }
+        // `scan` searches the entries from before the restart for configuration changes.
         self.scan.end = self.scan.end.min(self.last);
+        // The next write deletes the entries from the disk.
         self.truncate_from = Some(self.truncate_from.map_or(from, |earlier| earlier.min(from)));
     }
 

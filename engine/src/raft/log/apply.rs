@@ -3,7 +3,7 @@
 //! The log tracks two indexes: `applied <= applying`. Entries up to `applying` were handed to the apply stage, and entries up to
 //! `applied` were reported back as applied. In this file, the *state* is the state machine's data.
 //!
-//! `take_committed` hands entries out, and `on_applied` receives the report. No entries are handed out in four cases:
+//! `take_committed` hands entries out, and `on_applied` receives the report. Applying pauses in four cases:
 //!
 //! | Case | Field of the log | The replica waits for |
 //! |---|---|---|
@@ -109,8 +109,8 @@ impl RaftLog {
         let is_stale = match self.restoring_snapshot {
             // During a restore, only the report for the snapshot's index counts.
             Some(snapshot_index) => index != snapshot_index,
-            // The state may be lost again between steps 2 and 3, which abandons the restore. The stale report is then recognized by
-            // its index: 9 is beyond `applying`, which step 2 has set to 5.
+            // The state may be lost again between steps 2 and 3, which clears `restoring_snapshot`. The stale report is then
+            // recognized by its index: 9 is beyond `applying`, which step 2 has set to 5.
             None => self.is_state_lost && !(self.applied..=self.applying).contains(&index),
         };
         if is_stale {

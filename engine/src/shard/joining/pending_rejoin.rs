@@ -1,13 +1,16 @@
-//! Remembers how a group is to be joined again, while this node's old replica is deleted and before the new one exists.
+//! Carries a request to join a group, and its waiting callers, from a deleted replica to the one that replaces it.
 //!
 //! If a group cannot trust this node's replica, the node deletes that replica, and a new, empty one joins in its place. The node starts
-//! such a **rejoin** by itself, but callers of `Join` or `Leave` may be waiting meanwhile. `Replica::take_rejoin` takes the requested
-//! role and address and those callers from the old replica, and `Shard::rejoin` passes them to the new one.
+//! such a **rejoin** by itself, but callers that have asked to join or leave the group may be waiting meanwhile.
 //!
-//! There are two kinds of rejoin:
+//! 1. `Replica::take_rejoin` takes those callers, and the role and address to request (a `Member`), from the old replica.
+//! 2. The old replica is deleted.
+//! 3. `Shard::rejoin` creates the new replica, and passes it the callers and the request.
+//!
+//! There are two kinds of rejoin. Although the node starts both, only the first is called "automatic":
 //!
 //! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`crate::shard::rejoining`]). It is stored in the
-//!   log, so it survives a restart. `raft.rejoins_as()` holds the role and address to request, and is `None` at all other times.
+//!   log, so it survives a restart. `raft.rejoins_as()` returns the role and address to request, and is set only for this kind.
 //! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
 //!   acknowledged entry. It asks to join again with its former role and address.
 
@@ -48,8 +51,8 @@ impl Rejoin {
         self.is_automatic.then_some(&self.desired_member)
     }
 
-    /// Returns an error response for each waiting caller. It is called when a failure of the log has permanently stopped ("fenced")
-    /// the shard, which is the event loop that runs the group.
+    /// Returns a `Fenced` error for each waiting caller, after a failure of the log has permanently stopped the shard (the event loop
+    /// that runs the group).
     pub(in crate::shard) fn into_failures(
         self,
         error: &LogError,

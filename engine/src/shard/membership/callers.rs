@@ -4,7 +4,7 @@
 //!
 //! 1. `on_change_membership` passes the change to the replica's Raft logic, its *core*. The caller waits as a `ProposedChange`.
 //! 2. The leader appends the change, and reports its log index. The caller waits as an `AppendedChange` (`record_appended_change`).
-//! 3. The entry commits, and the change *takes effect*: the core uses the new membership. [The parent module](super) does that.
+//! 3. The entry commits. [The parent module](super) passes the change to the core, where the new membership *takes effect*.
 //! 4. The entry is applied, and the caller gets a success (`respond_to_changes`).
 //!
 //! The waiting callers are stored in the replica's `transitions`. `turn` is the state that the replicas of one shard (event loop) share.
@@ -100,10 +100,11 @@ impl<P, R> Replica<P, R> {
 
     /// Records the index at which the leader has appended a change, so that the caller can wait for that entry.
     ///
-    /// Returns a change whose caller must get its response at once, if there is one:
+    /// The result is a waiting caller that must get its response at once:
     ///
-    /// - Normally, `appended` starts to wait at `index`. If an earlier change was waiting at the same index, that change is returned.
-    /// - If the replica has already begun to apply the entry at `index`, it is too late to wait, and `appended` itself is returned.
+    /// - `None` in the normal case, in which `appended` starts to wait at `index`.
+    /// - An earlier change that was waiting at the same index, and that `appended` replaces.
+    /// - `appended` itself, if it is too late to wait, because the replica has already begun to apply the entry at `index`.
     pub(in crate::shard) fn record_appended_change(
         &mut self,
         index: Index,
@@ -123,7 +124,8 @@ impl<P, R> Replica<P, R> {
         Some(appended)
     }
 
-    /// Fails the callers whose changes have an index up to `last_index`, but have not taken effect. Those changes never will.
+    /// Fails the callers whose changes have an index up to `last_index`, but have not taken effect. All committed changes up to that
+    /// index must be in effect already. A change that is not among them was refused: the leader appends an empty entry in its place.
     pub(super) fn fail_refused_changes(&mut self, turn: &mut Turn<P, R>, last_index: Index) {
         let refused = self.take_changes(last_index, |appended| appended.membership.is_none());
         let refused = refused.into_iter().map(|appended| {

@@ -3,7 +3,7 @@
 //! When a replica is deleted, the log keeps a *record* of it: its term, its vote and its last membership. The records are loaded into
 //! `left_groups` at startup, and have two uses here:
 //!
-//! - This node can tell a peer that the group has removed that peer too.
+//! - This node can send a *removal notice*, which tells a peer that the group has removed that peer too.
 //! - A *rejoin*, in which a new, empty replica takes the place of the deleted one, can continue after a restart.
 
 use std::sync::Arc;
@@ -36,9 +36,9 @@ impl<P, R> Shard<P, R> {
             return;
         };
         let is_membership_request = envelope.message.is_membership_request();
-        // The recorded membership normally omits this node, which has left. A membership that lists this node and others may come from a
-        // cancelled join. It is then only the list that the join's caller supplied, which the group never committed. The peer's absence
-        // from such a list proves nothing.
+        // A committed removal leaves a record that omits this node. A record that lists this node and others may instead come from a
+        // cancelled join. Its membership is then the list that the join's caller supplied, which the group never committed. The peer's
+        // absence from that list does not prove a removal.
         let members = &membership.members;
         let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
@@ -50,8 +50,8 @@ impl<P, R> Shard<P, R> {
                 applied: membership.index,
                 history: None, // a history summarizes the sender's log, which is deleted
             });
-            // The notice carries the recorded term, from which the peer can detect a quorum recovery. That is an operator's forced removal
-            // of lost members, and it raises the term by a large step.
+            // The notice carries the recorded term. An operator's forced removal of lost members (a quorum recovery) raises the term by
+            // a large step, so the term tells the peer whether the record is from before or after such a recovery.
             self.turn
                 .out
                 .send

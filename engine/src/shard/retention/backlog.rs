@@ -8,7 +8,8 @@
 //!
 //! The entries that are kept only for peers are the group's **backlog**. [`PeerBudget`] limits the backlogs of the whole node.
 //!
-//! A **sweep**, the shard's periodic visit to the replicas that retain data, compacts the backlog as the peers catch up.
+//! A **shard** is an event loop that runs many replicas, and `turn` is the state that they share. The shard periodically **sweeps**
+//! the replicas that retain data, which compacts their backlogs as the peers catch up.
 
 use std::sync::Arc;
 
@@ -19,8 +20,8 @@ use crate::shard::replica::Replica;
 use crate::shard::turn::Turn;
 use crate::types::Index;
 
-/// The election timeouts of silence after which a peer is no longer live, while the receiver of a snapshot catches up. This limit is
-/// higher than the usual [`LIVE_PEER_ELECTION_TIMEOUTS`], because the transfer delays the peer's responses.
+/// The number of election timeouts for which a silent peer still counts as live, from the start of a snapshot transfer until its
+/// receiver has caught up. It exceeds the usual [`LIVE_PEER_ELECTION_TIMEOUTS`], because the transfer delays the peer's responses.
 pub(super) const TRANSFER_ELECTION_TIMEOUTS: u32 = 10;
 
 impl<P, R> Replica<P, R> {
@@ -38,9 +39,9 @@ impl<P, R> Replica<P, R> {
 
     /// Returns the *resume index* of each live peer: the peer needs the entries after that index.
     ///
-    /// - A peer that can catch up from the log resumes at its own position.
-    /// - Any other peer needs a snapshot first, and resumes at the index of the newest snapshot. That peer is omitted if there is no
-    ///   snapshot, or if the log lacks the entries that follow the snapshot.
+    /// - If the log has the entries after the peer's own position, the peer resumes there.
+    /// - Otherwise, if the log has the entries after the newest snapshot, the peer resumes at that snapshot's index.
+    /// - Otherwise the peer is omitted: it needs a snapshot that does not exist yet.
     fn peer_resume_indexes(&self) -> impl Iterator<Item = Index> {
         let election_timeouts = if self.retention.was_snapshot_sent {
             TRANSFER_ELECTION_TIMEOUTS
@@ -86,8 +87,8 @@ impl<P, R> Replica<P, R> {
         self.has_backlog().then(|| {
             let (first, last) = (self.raft.log().first(), self.backlog_end());
             let entries = last.0 - first.0 + 1;
-            // If the log cannot report the total, an entry's size is estimated from the two settings that trigger a snapshot:
-            // the log's size in bytes, divided by its length in entries.
+            // The estimate is used if the log cannot report the size. A snapshot is due after `snapshot_entries` entries or
+            // `snapshot_bytes` bytes, so their ratio serves as the size of one entry.
             let estimated_entry_bytes =
                 (turn.config.snapshot_bytes).div_ceil(turn.config.snapshot_entries);
             let bytes = turn.log.stored_bytes(self.group, first, last);
@@ -103,7 +104,7 @@ impl<P, R> Replica<P, R> {
     /// Compacts the entries that only the slowest peer needs. That peer must then get a snapshot. Returns whether the log became shorter.
     fn compact_past_slowest(&mut self, turn: &mut Turn<P, R>) -> bool {
         let first = self.raft.log().first();
-        // The slowest peer still needs the log's first entry, so its resume index is before `first`. The filter skips that peer.
+        // The slowest peer holds back the compaction, so its resume index is just before `first`. The filter skips that peer.
         let next_slowest = self
             .peer_resume_indexes()
             .filter(|&resume_index| resume_index >= first)

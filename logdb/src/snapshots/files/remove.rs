@@ -62,7 +62,7 @@ impl Files {
         if keep.is_none() {
             self.purge_group(group)?;
         }
-        // No sync is needed if the group never had a file with a complete snapshot's name, because a crash cannot bring one back.
+        // A group that never had a complete snapshot's file needs no sync, because a crash has no such file to bring back.
         let has_had_files = self.table.lock().groups_with_files.contains(&group);
         let must_be_durable = match keep {
             None => true,

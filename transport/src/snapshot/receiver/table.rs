@@ -1,5 +1,5 @@
-//! The table of partly received snapshot files, which all connections share. Each file occupies one *slot*. An *offer* is the sender's
-//! description of a file.
+//! The table of partly received snapshot files, which all connections share. Each file occupies one *slot*. A transfer starts with an
+//! *offer*, in which the sender describes its file.
 //!
 //! Work on a file uses the disk and may block for a long time, so it never runs under the table's lock. A thread takes a file out of
 //! its slot to work on it, and then puts it back. The slot stays reserved meanwhile, and an offer for it is refused with `Busy`. At
@@ -146,8 +146,8 @@ impl Receiver {
 
     /// Creates the file for an offer, or returns `None` if the store already has that snapshot.
     ///
-    /// The offer is refused if the store has a snapshot with the same index, but another term or membership. The delivered message
-    /// would then contradict the stored file, and the replica resets its log from that message before it reads the file.
+    /// The offer is refused if the store has a snapshot with the same index, but another term or membership. The replica resets its log
+    /// from the offer's `InstallSnapshot` message before it reads the stored file, so the message and the file must agree.
     pub(super) fn create_file(
         &self,
         offer: &Offer,

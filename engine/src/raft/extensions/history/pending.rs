@@ -4,7 +4,8 @@
 //! A replica therefore runs a **history check** before it follows a leader, and before some of its votes:
 //!
 //! 1. `defer_until_checked` holds back (**defers**) the peer's message, and requests a **summary** of the peer's log.
-//! 2. The summary arrives, and `verdict.rs` compares it with the replica's own log. A leader whose log fits is **verified**.
+//! 2. The summary arrives, and `verdict.rs` compares it with the replica's own log. A leader is **verified** if the logs have not
+//!    diverged.
 //! 3. `take_deferred` and `handle_deferred` pass the deferred messages on to Raft.
 //!
 //! A node's **incarnation** is the random id of its data directory.
@@ -39,8 +40,8 @@ impl Group {
         }
     }
 
-    /// Requests a peer's summary, unless a request of this tick is still unanswered. Incarnation 0 disables the history check, so a
-    /// node with that value requests nothing.
+    /// Requests a peer's summary, unless a request to that peer from this tick is still unanswered. A node without an incarnation
+    /// (value 0) runs no history checks, and requests nothing.
     pub(in crate::raft) fn request_history(&mut self, peer: NodeId) {
         if self.incarnation == 0 || self.history.touch_pending().requested_peers.contains(&peer) {
             return;
@@ -50,12 +51,13 @@ impl Group {
         self.send(peer, Rpc::HistoryRequest { nonce });
     }
 
-    /// Takes the deferred messages of a peer that has responded, and allows another request to that peer in this tick.
+    /// Takes the deferred messages of a peer that has sent its summary.
     ///
-    /// Without that second request, elections could be blocked:
+    /// The call also lets `request_history` ask that peer again in the same tick. A strict limit of one request per tick could block
+    /// elections:
     ///
-    /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`.
-    /// 2. Its vote request arrives in the same tick, and waits for a summary that is never requested.
+    /// 1. A candidate's pre-vote causes this tick's only `HistoryRequest`, and the summary arrives.
+    /// 2. The candidate's vote request arrives in the same tick, and waits for a second summary that is never requested.
     /// 3. Each later campaign ends the same way, and the group has no leader.
     pub(super) fn take_deferred(&mut self, sender: Sender) -> Vec<Incoming> {
         let is_from_sender = |message: &mut Incoming| {

@@ -13,13 +13,14 @@ impl Group {
     /// Returns a copy of the change. If the change adds a member, the copy also records this leader's incarnation, unless the
     /// membership has it already.
     ///
-    /// That record protects a group whose only initial member, node A, is later restored from an earlier copy of its disk. The copy
-    /// lists A as the only member. A steps down when it finds its own incarnation in a peer's membership, because that proves that the
-    /// group has grown since the copy was made (`conflict.rs`). Without the record:
+    /// The record protects a group that starts with a single member:
     ///
-    /// 1. A adds node B in its first tick, before it has recorded any incarnation.
-    /// 2. A is restored from a copy that precedes the addition.
-    /// 3. B's membership lacks A's incarnation, so A leads alone again.
+    /// 1. Node A, the only member, adds node B in its first tick, before it has recorded any incarnation.
+    /// 2. A is restored from a copy of its disk that precedes the addition. A thus takes itself for the only member, and leads alone.
+    /// 3. A finds its own incarnation in B's membership, which proves that the group has grown since the copy was made. A therefore
+    ///    steps down (`raft/extensions/conflict.rs`).
+    ///
+    /// Without the record, step 3 would not happen, and A would continue to lead alone.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
         let adds_member = |item: &Change| !self.configuration.contains(item.node());
         let mut change = change.clone();

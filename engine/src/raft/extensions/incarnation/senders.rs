@@ -1,8 +1,9 @@
 //! Checks the sender of each message, so that a node that has lost its disk cannot vote or acknowledge entries under its old id.
 //!
 //! A node's **incarnation** is the random id of its data directory, so it changes when the disk is wiped. The group records each
-//! member's incarnation in its membership, by a configuration change. A replica is **uncounted** if its group has recorded another
-//! incarnation of its node. Its peers then send it a **removal notice**, which says that it is not a member.
+//! member's incarnation in its membership, by a configuration change. A sender is **uncounted** if its incarnation differs from the
+//! recorded one: its votes and acknowledgements do not count. Its peers send it a **removal notice**, which says that it is not a
+//! member.
 //!
 //! # Outdated records
 //!
@@ -13,9 +14,9 @@
 //!   ensures that the two logs have not diverged ([`history`](crate::raft::extensions::history)).
 //! - Node 3 is a candidate that has applied a newer configuration than node 1, and thus has the more recent record.
 //!
-//! The leader's match index for node 3 may be outdated too, because it includes entries that only the old incarnation had. The commit
-//! index in a heartbeat relies on that match index. Until its new incarnation is recorded, node 3 therefore commits only up to the end
-//! of the last append that it has accepted from this leader (`Group::heartbeat_commit_limit`).
+//! A leader may also still credit node 3 with entries that only the old incarnation had. A heartbeat could then make node 3 commit
+//! entries that it has never matched with that leader. `Group::heartbeat_commit_limit` prevents that until the new incarnation is
+//! recorded.
 
 use crate::raft::rpc::{Rpc, Sender};
 use crate::raft::{Group, Role};
@@ -26,10 +27,12 @@ impl Group {
     ///
     /// - The message is *exempt* from the check, according to the `match` below.
     /// - The sender has no incarnation (0).
-    /// - The message comes from the peer's *known* incarnation, or no incarnation of that peer is known yet.
+    /// - The sender's incarnation is the one that this replica knows for that node, or the replica knows none yet.
     ///
-    /// The known incarnation is the recorded one. Until the group has recorded one, a leader uses the incarnation of the peer's first
-    /// response, which this function remembers. The function may also send a removal notice to an uncounted sender.
+    /// A replica knows the incarnations that its membership records. For a peer without a record, a leader remembers the incarnation
+    /// of that peer's first response.
+    ///
+    /// The function may also send a removal notice to an uncounted sender.
     pub(in crate::raft) fn accepts_sender_incarnation(
         &mut self,
         sender: Sender,
@@ -54,10 +57,8 @@ impl Group {
                 }
                 return true;
             }
-            // A leader's messages are exempt in two cases:
-            // - The membership records no other incarnation of the leader.
-            // - This replica's record may be outdated, because the leader's term is later than the term of the last applied configuration
-            //   change.
+            // A leader's messages are exempt unless the leader is uncounted. They are also exempt if this replica's record may be
+            // outdated (see "Outdated records" above).
             Rpc::AppendEntries { .. }
             | Rpc::Heartbeat { .. }
             | Rpc::Quiesce { .. }

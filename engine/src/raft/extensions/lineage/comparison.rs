@@ -5,12 +5,15 @@
 //! - The group is bootstrapped twice. Each bootstrap is a **founding**.
 //! - A majority is restored from old copies of its disks, and accepts new writes. Its history then **diverges** from the original.
 //!
-//! Random numbers reveal both mistakes. Each leader draws one for its term, and records it with the term's first index as the term's
-//! **mark**. The number of the leader that wrote entry 1 identifies the founding. A replica's **lineage** is that number and the marks
-//! of its recent terms. Its **summary**, which it sends to peers, has the lineage and the last committed entry.
+//! Random numbers reveal both mistakes. Each leader draws one number for its term:
 //!
-//! A missing mark proves nothing, because earlier releases neither draw nor store marks. Replicas without a common mark compare
-//! **incarnations** instead: the random ids of the members' data directories, which each membership records
+//! - A term's **mark** is that number, together with the index of the term's first entry.
+//! - The number of the leader that wrote entry 1 identifies the founding, and is kept in the field `founding`.
+//! - A replica's **lineage** consists of `founding` and the marks of its recent terms.
+//! - A replica's **summary**, which it sends to peers, consists of its lineage and its last committed entry.
+//!
+//! Earlier releases neither draw nor store these numbers, so a missing mark proves nothing. If a replica lacks `founding`, the
+//! comparison also uses **incarnations**: the random ids of the members' data directories, which each membership records
 //! ([`incarnation`](crate::raft::extensions::incarnation)). Two foundings on different disks have no incarnation in common.
 
 use std::collections::BTreeSet;
@@ -36,9 +39,9 @@ pub(in crate::raft) enum Relation {
 /// The facts about one replica that a comparison of histories uses.
 pub(in crate::raft) struct Evidence<'a> {
     pub summary: &'a HistorySummary,
-    /// The whole stored lineage, if the replica is *quarantined*: it may have lost its log
-    /// ([`quarantine`](crate::raft::extensions::quarantine)). `summary` omits the marks of lost entries, but those marks still show
-    /// which founding the replica stems from.
+    /// The whole stored lineage of a replica that may have lost entries ([`quarantine`](crate::raft::extensions::quarantine)), and
+    /// `None` for any other replica. `summary` omits the marks of lost entries, but those marks still show which founding the replica
+    /// stems from.
     pub quarantined_lineage: Option<&'a Lineage>,
     /// The incarnations in the replica's membership.
     pub recorded_incarnations: BTreeSet<(NodeId, u64)>,
@@ -57,16 +60,16 @@ impl Evidence<'_> {
 
     /// Compares the two histories.
     ///
-    /// The *marks differ* if one term has two different marks. One replica *contradicts* the other if its marks show that its log cannot
-    /// have an entry that the other has committed. The first matching row applies:
+    /// The *marks differ* if one term has two different marks. One replica *contradicts* the other if its marks rule out an entry that
+    /// the other has committed. For example, a mark that starts term 5 at index 10 rules out an entry of term 4 at index 12.
     ///
-    /// | Condition | Result |
-    /// |---|---|
-    /// | This replica has no established history, and the marks do not differ. | `Same` |
-    /// | Only the foundings differ, and the peer neither has an established history nor contradicts this replica. | `UncommittedFounding` |
-    /// | The foundings differ. | `FoundedTwice` |
-    /// | The marks differ, or either replica contradicts the other. | `Diverged` |
-    /// | None of the above. | `Same` |
+    /// The first case that applies decides:
+    ///
+    /// 1. This replica is new (has no established history), and the marks do not differ: `Same`.
+    /// 2. The foundings differ: `FoundedTwice`. The result is `UncommittedFounding` instead if the peer is new, the marks do not
+    ///    differ, and the peer does not contradict this replica.
+    /// 3. The marks differ, or either replica contradicts the other: `Diverged`.
+    /// 4. Otherwise: `Same`.
     pub(in crate::raft) fn relation_to(&self, peer: &Self) -> Relation {
         let (own, other) = (self.summary, peer.summary);
         let marks_differ = own.lineage.has_different_mark_for_a_term(&other.lineage);
@@ -101,8 +104,9 @@ impl Evidence<'_> {
                 .is_disjoint(&peer.recorded_incarnations)
                 || self.recorded_incarnations.contains(&peer.node_incarnation)
                 || peer.recorded_incarnations.contains(&self.node_incarnation);
-            // A node that has left the group, or runs an earlier release, sends an empty summary with its membership. That membership
-            // may share no member with this replica's even within one history, so the lack of a common incarnation proves nothing.
+            // A node that has left the group, or runs an earlier release, sends only its membership, so its summary is empty. All
+            // members may have been replaced between that membership and this replica's. The lack of a common incarnation therefore
+            // proves nothing.
             let is_membership_only = *peer.summary == HistorySummary::default()
                 && !self.has_other_incarnation(peer)
                 && !peer.has_other_incarnation(self);
@@ -123,10 +127,11 @@ impl Evidence<'_> {
 
     /// Whether this replica may be an initial member of the other's group, and too far behind to have recorded any incarnation.
     fn may_be_lagging_initial_member(&self, other: &Self) -> bool {
-        // A replica without recorded incarnations may also stem from a second founding:
-        // 1. The other's group is founded on an earlier release, which leaves `founding` empty. That group records incarnations.
-        // 2. The group is founded again on a newer release, which sets `founding`. This replica is part of that second founding.
-        // The caller has checked that at most one replica has `founding` set. If this replica has it, the other thus fits step 1.
+        // A lack of recorded incarnations can also mean that this replica stems from a second founding:
+        // 1. The group is founded on an earlier release. Its replicas have no `founding`, and later record incarnations.
+        // 2. The group is founded again on a newer release. The new replicas have `founding`, but no recorded incarnations yet.
+        // This function runs only if at least one replica lacks `founding`. If this replica has `founding`, the other one therefore
+        // lacks it, and may stem from step 1.
         let may_be_second_founding =
             self.summary.lineage.founding.is_some() && !other.recorded_incarnations.is_empty();
         self.recorded_incarnations.is_empty()
