@@ -1,8 +1,8 @@
 //! The state machine's access control: identifying callers, checking permissions, logins, and queries of users and roles.
 //!
 //! The gRPC service calls these methods before it serves or proposes a request. The methods find the group, and evaluate its auth
-//! rules (`auth.rs`). Most of them do not load the group's *index* (its in-memory map of keys), so they leave an idle group
-//! unloaded.
+//! rules (`auth.rs`). Most of them do not need the group's *key index*, an in-memory map of keys that is loaded on demand. They thus
+//! do not load the keys of an idle group.
 //!
 //! A group's *slot* holds its in-memory state and its locks. A method whose name ends in `_now` never blocks. The parameter `needed`
 //! is the Raft log index that the group must have applied.
@@ -81,7 +81,7 @@ impl KvMachine {
         credentials: &Credentials,
         need: &Need,
     ) -> Result<(), KvError> {
-        // The permission for a lease depends on the keys that are attached to it, so those checks need the index.
+        // The permission for a lease depends on the keys that are attached to it, so those checks need the key index.
         let key_index = if matches!(need, Need::Lease(_) | Need::Leases) {
             KeyIndex::Needed
         } else {
@@ -93,8 +93,8 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Checks that a long-lived stream, such as a watch, may read a range. The token must have been valid at `opened`, the time
-    /// when the stream began. All other checks use the current auth rules.
+    /// Checks that a long-lived stream, such as a watch, may read a range. The token's expiry is checked against `opened`, the time
+    /// when the stream began. The permissions are checked against the current auth rules.
     #[doc(hidden)]
     pub fn check_stream(
         &self,
@@ -111,7 +111,8 @@ impl KvMachine {
         Ok(checked?.map_err(Refusal::from)?)
     }
 
-    /// Checks a request against the current auth rules. The final decision is made when its entry is applied.
+    /// Checks a request against the current auth rules, before it is proposed. The check is repeated when its entry is applied, and
+    /// that result is final.
     pub fn check_request(
         &self,
         group: GroupId,

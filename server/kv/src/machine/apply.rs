@@ -1,7 +1,7 @@
 //! Applies committed entries to the groups' in-memory state. The Raft engine calls [`KvMachine::apply`] with entries of many
 //! groups.
 //!
-//! The call splits the entries into *runs*: sequences of one group's entries. It then descends through these functions:
+//! The call splits the entries into *runs*: sequences of one group's entries. Each of these functions then calls the next:
 //! 1. `apply_run` takes the group's write lock once for the whole run.
 //! 2. `apply_or_halt` handles one entry, and records an error of its group.
 //! 3. `apply_or_discard` loads the group, catches panics, and creates the `Writer`, the context in which the entry changes the group.
@@ -53,8 +53,8 @@ use crate::txn::Writer;
 
 /// The maximum number of entries in a run. Readers can access the group between runs.
 const RUN_ENTRIES: usize = 256;
-/// A run ends after it has produced this many unstored bytes, so that checkpoints can catch up. The number of entries is no
-/// sufficient limit, because a small entry can copy large values.
+/// A run ends after it has produced this many unstored bytes, so that checkpoints can catch up. `RUN_ENTRIES` alone does not bound
+/// the memory, because a small entry can copy large values.
 const RUN_BYTES: usize = if cfg!(test) { 1 << 20 } else { 16 << 20 };
 /// The limit for the total size of one group's responses in one call of `apply`, in bytes. Every replica holds these responses in
 /// memory, also when it replays its log. Tests use a small limit.
@@ -178,7 +178,7 @@ impl Inner {
     ) -> Result<(), KvError> {
         let (id, _) = run[0];
         let slot = self.find_or_create_slot(id);
-        // An entry that an earlier call deferred may have failed since. That call has returned, so the error is reported now.
+        // A deferred entry can fail after its call of `apply` has returned. Its error is therefore reported for this later run.
         let deferred_error = slot.deferred.lock().error();
         if let Some(error) = deferred_error {
             outcomes.extend(run.iter().map(|_| Err(error.clone())));
@@ -221,7 +221,7 @@ impl Inner {
         })
     }
 
-    /// Calls `apply`, refreshes the slot's lock-free copies of the group's state, and notifies the watchers.
+    /// Calls the closure `apply`, refreshes the slot's lock-free copies of the group's state, and notifies the watchers.
     fn apply_and_notify(
         slot: &Slot,
         mut memory: RwLockWriteGuard<'_, Memory>,
@@ -260,7 +260,8 @@ impl Inner {
         drop(memory);
     }
 
-    /// Applies one entry, and publishes its effects: a consistency check, or a change of the group's name or port.
+    /// Applies one entry. Tells the rest of the node if the entry changes the group's name or port, or is a *consistency check*: an
+    /// entry through which the members compare checksums of their states (see `compare.rs`).
     ///
     /// A `GroupError` halts the group, and is also recorded in `halted`. A `KvError` is a failure of the store.
     pub(super) fn apply_or_halt(
@@ -276,7 +277,6 @@ impl Inner {
         }
         match self.apply_or_discard(id, memory, entry, response_budget) {
             Ok(result) => {
-                // The task that compares the replicas' checksums receives each applied consistency check.
                 if let Ok(Response::Checked(check)) = result {
                     self.publish_check(id, entry.index, check);
                 }
@@ -362,8 +362,9 @@ impl Inner {
         }
     }
 
-    /// Loads a group so that entries can be applied. A group that has lost its stored state (`BeingRestored`) starts empty. The replay
-    /// rebuilds that state if the log still begins at index 1. Otherwise the first entry fails with [`KvError::Gap`].
+    /// Loads a group so that entries can be applied. A group that has lost its stored state (`BeingRestored`) starts empty.
+    ///
+    /// If the Raft log still begins at index 1, its replay rebuilds that state. Otherwise the first entry fails with [`KvError::Gap`].
     fn load_or_create(&self, id: GroupId, memory: &mut Memory) -> Result<(), KvError> {
         let loaded = self
             .store
@@ -400,8 +401,8 @@ pub(super) fn needs_key_index(group: &Group, entry: &Entry) -> bool {
 
 /// Whether a request may change the group's replicated state, so that it needs the key index and a later checkpoint.
 ///
-/// No lease has id 0, so an expiry of lease 0 changes no such state. That request only carries a `LeaseCheckpoint`: the ages of the
-/// leases, from which the next leader continues. A `LeaseCheckpoint` is unrelated to the checkpoints of the store.
+/// An expiry of lease 0 changes no replicated state, because no lease has that id. The leader uses this request to log a
+/// `LeaseCheckpoint`: the ages of the leases, from which the next leader continues. It is unrelated to the checkpoints of the store.
 fn may_change_state(group: &Group, request: &Request) -> bool {
     match request {
         Request::Check(_) | Request::LeaseExpire(LeaseExpiry { id: 0, .. }) => false,
@@ -528,7 +529,7 @@ impl Writer<'_> {
             Request::LeaseExpire(request) => self.expire(&request)?,
             Request::Name(request) => self.rename(request)?,
             Request::Auth(request) => Response::Auth(self.change_auth(request)?),
-            // The members of a group compare checksums of their states through such entries (see `compare.rs`).
+            // A consistency check returns this member's checksum of the state, its *fingerprint*, if the check begins a comparison.
             Request::Check(check) => Response::Checked(self.with_fingerprint(check)),
             Request::Alarm(request) => Response::Alarm(self.change_alarm(&request)),
         })

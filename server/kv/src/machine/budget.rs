@@ -19,8 +19,8 @@ use super::KvMachine;
 use crate::check::MAX_DELETED_KEYS;
 
 const MIB: usize = 1 << 20;
-/// The memory at which one request may delete [`MAX_DELETED_KEYS`] keys. Twice the memory allows twice the keys, but less memory does
-/// not lower the number. The state machine has this much memory on a node with `--memory 1GiB`.
+/// Up to this memory limit, one request may delete [`MAX_DELETED_KEYS`] keys. Above it, the number grows in proportion: twice the
+/// memory allows twice the keys. The state machine has this limit on a node with `--memory 1GiB`.
 const MEMORY_FOR_MAX_DELETION: u64 = 512 << 20;
 
 /// The shares of the state machine's memory, in bytes, and two limits for a request that deletes keys.
@@ -30,7 +30,7 @@ pub(super) struct Budget {
     pub indexes: usize,
     /// Cached values.
     pub values: usize,
-    /// Unstored changes. `checkpoint_threshold` is at most this share, and `unstored_hard_limit` at most twice this share.
+    /// Unstored changes. The soft limit is at most this share, and the hard limit is at most twice this share.
     pub unstored: usize,
     /// One group's committed entries that wait for its index to load. Above this share, the applying of entries pauses.
     pub deferred: usize,
@@ -81,7 +81,8 @@ impl Budget {
         self.indexes + self.indexes / 2
     }
 
-    /// Returns the limit for cached values. The limit grows with `missed_bytes`, the size of the recent cache misses.
+    /// Returns the limit for cached values. The limit grows with `missed_bytes`, the size of the values that recent reads have not
+    /// found in the cache.
     pub fn value_limit(self, missed_bytes: usize) -> usize {
         self.values.min(8 * MIB + missed_bytes)
     }

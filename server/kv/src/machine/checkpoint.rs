@@ -61,9 +61,9 @@ struct Delta {
 impl Delta {
     /// Collects a group's unstored state. Returns `None` if there is nothing to write.
     ///
-    /// The caller must report the result of the write, with `mark_stored` or `mark_unstored`. The changes of keys are only copied
-    /// here, and stay unstored until `mark_stored`. The settings and the lease checkpoint count as stored from this call on, and
-    /// `mark_unstored` reverts that.
+    /// The caller must report the result of the write:
+    /// - After a success it calls `mark_stored`. Until then, the changes of keys count as unstored.
+    /// - After a failure it calls `mark_unstored`, because `collect` has already marked the settings and the lease checkpoint as stored.
     fn collect(group: &mut Group) -> Option<Self> {
         let applied = group.state.applied;
         let has_unstored_state = applied > Index::ZERO && group.unstored.lags_behind(applied);
@@ -118,7 +118,7 @@ impl Delta {
         })
     }
 
-    /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes for watchers.
+    /// Marks the delta as stored. The group keeps up to `recent_bytes` of stored changes in memory, for watchers.
     fn mark_stored(&self, group: &mut Group, recent_bytes: usize) {
         // The delta covers the start of `group.obsolete_changes`. The later elements were added during the write, and remain for the
         // next checkpoint.
@@ -258,7 +258,7 @@ impl Inner {
     /// `capture` needs the group's index of keys.
     ///
     /// The view keeps the group's unstored changes in memory for as long as it exists. A checkpoint therefore runs first if this one
-    /// group exceeds the whole node's budget for unstored changes. Without that checkpoint:
+    /// group exceeds the whole node's budget for unstored changes. Without that checkpoint, this could happen:
     /// 1. A backup takes a view, which keeps the changes of a large deletion in memory.
     /// 2. A later checkpoint stores these changes. They no longer count as unstored, although the view still holds them.
     /// 3. The node admits the next large deletion, runs out of memory, and is killed by the kernel.

@@ -2,16 +2,18 @@
 //!
 //! The members of a group compare their states through log entries, called *checks* (see `compare.rs`):
 //!
-//! 1. One check begins a comparison. Each member that applies it computes its *fingerprint*: a hash of the group's whole state.
-//! 2. The state machine publishes each applied check on a channel, which the node's corruption detection task reads.
-//! 3. That task reports the fingerprint in a further check if needed, and proposes the alarm for a member that differs.
+//! 1. One member logs the check that begins a comparison.
+//! 2. Each member applies that check, and computes its *fingerprint*: a hash of the group's whole state.
+//! 3. The state machine publishes the applied check on a channel, which the node's corruption detection task reads.
+//! 4. The first member logs its fingerprint in a second check. Any member that sees a fingerprint other than its own logs its own too.
+//! 5. A member whose fingerprint is not that of a majority proposes the alarm for itself.
 //!
-//! This kind of comparison is called a comparison of *digests*, after the checksums from which the fingerprint is computed. Earlier
-//! releases compare a range of revisions instead.
+//! This file implements steps 2 and 3, and applies the alarm. The detection task performs the other steps.
 //!
 //! The alarm belongs to one member, but is part of the replicated state, so every member knows which members have it.
 //!
-//! A method that is marked "Never waits" does not take the group's lock. It reads an atomic copy of a flag from the group's `Slot`.
+//! A method that is marked "Never waits" does not take the group's lock. It reads an atomic copy of a flag from the group's *slot*,
+//! which holds the group's in-memory state and its locks.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -37,14 +39,14 @@ pub(super) const MAX_PENDING_CHECKS: usize = 4096;
 /// The groups that applied a check while the channel had no subscriber, as during the replay at a start.
 pub(super) type MissedChecks = Mutex<BTreeSet<GroupId>>;
 
-/// An applied log entry in which a member begins a comparison or reports its hash.
+/// An applied log entry in which a member begins a comparison or reports its fingerprint.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct AppliedCheck {
     /// The entry's group.
     pub group: GroupId,
     /// The entry's index.
     pub index: Index,
-    /// The entry's content. In the entry that begins a comparison of digests, `hash` is replaced by this member's fingerprint.
+    /// The entry's content. If the entry begins a comparison of fingerprints, `hash` is replaced by this member's fingerprint.
     pub check: HistoryCheck,
 }
 
@@ -77,7 +79,7 @@ impl KvMachine {
             .collect()
     }
 
-    /// Returns the groups that need a comparison of digests. Never waits. A group needs one in any of these cases:
+    /// Returns the groups that need a comparison. Never waits. A group needs one in any of these cases:
     ///
     /// - It has changed since its last comparison.
     /// - It is unverified (see `Self::is_unverified`).
@@ -90,8 +92,9 @@ impl KvMachine {
         to_compare.map(|(id, _)| *id).collect()
     }
 
-    /// Whether this node has read a group from its store or from a snapshot, and has not compared it since. Only this node knows that,
-    /// so it must begin the comparison even as a follower. Never waits.
+    /// Whether this node has read a group from its store or from a snapshot, and has not compared it since. Never waits.
+    ///
+    /// The other members do not know about that read, so this node must begin the comparison even as a follower.
     pub fn is_unverified(&self, group: GroupId) -> bool {
         let slots = self.inner.slots.read();
         let slot = slots.get(&group);
@@ -144,8 +147,11 @@ impl Inner {
 
 // A `Writer` is the context for applying one entry to a group.
 impl Writer<'_> {
-    /// Inserts this member's fingerprint into a check that begins a comparison of digests. All members compute their fingerprints
-    /// at this entry, so equal states give equal results.
+    /// Inserts this member's fingerprint into a check that begins a comparison. All members compute their fingerprints at this entry,
+    /// so equal states give equal results.
+    ///
+    /// Earlier releases begin another kind of comparison, which hashes a range of revisions. `begins_with_digests` is false for their
+    /// checks, which are returned unchanged.
     pub(super) fn with_fingerprint(&mut self, mut check: HistoryCheck) -> HistoryCheck {
         if begins_with_digests(&check) {
             check.hash = self.group.fingerprint();
@@ -156,7 +162,8 @@ impl Writer<'_> {
 
     /// Raises or disarms a member's CORRUPT alarm. A request for any other alarm changes nothing.
     ///
-    /// Each node derives NOSPACE from its own disk. The alarms that clients raise through etcd's API are handled in `options.rs`.
+    /// A member's NOSPACE alarm needs no log entry, because each node derives it from its own disk. The alarms that clients raise
+    /// through etcd's API are handled in `options.rs`.
     pub(super) fn change_alarm(&mut self, request: &AlarmRequest) -> AlarmResponse {
         let member_id = request.member_id;
         let corrupt = &mut self.group.corrupt_members;

@@ -34,8 +34,8 @@ use crate::span::Span;
 use crate::txn::compares_value;
 use crate::work::Work;
 
-/// The maximum number of key visits by the ranges of one transaction. If a group has more keys than this, the maximum is the
-/// group's number of keys. Tests use a small limit.
+/// The maximum number of key visits by the ranges of one transaction. In a group with more keys than this, a transaction may make as
+/// many visits as the group has keys. Tests use a small limit.
 const MAX_TXN_VISITS: u64 = if cfg!(test) { 12 } else { 10_000_000 };
 /// The cost of fetching one value from the disk, in key visits.
 const VISITS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
@@ -44,8 +44,8 @@ const VISITS_PER_VALUE: u64 = if cfg!(test) { 4 } else { 1_000 };
 const VISITS_PER_SORTED_VALUE: u64 = if cfg!(test) { 1 } else { 16 };
 /// A request with at most this many single-key reads is not counted. Each transaction of Kubernetes has one such read.
 const MAX_UNCOUNTED_READS: usize = 1;
-/// The maximum length of a *short* key. A deletion is limited in its number of keys (`MAX_DELETED_KEYS`) and in their total length
-/// (`MAX_DELETED_BYTES`). Short keys always reach the first limit before they exceed the second.
+/// The maximum length of a *short* key. A deletion has two limits: its number of keys (`MAX_DELETED_KEYS`), and their total length
+/// (`MAX_DELETED_BYTES`). If all keys are short and their number is within its limit, their total length is within its limit too.
 const SHORT_KEY_BYTES: u64 = MAX_DELETED_BYTES / MAX_DELETED_KEYS;
 /// The number of copies of a deleted key's name that are in memory until the deletion is stored.
 const KEY_COPIES: u64 = 3;
@@ -80,8 +80,8 @@ struct Range {
 /// How a request uses the keys of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum KeyUse {
-    /// The keys are visited, and the values of the first `max_values` keys are returned. Those values cost no visits, because responses
-    /// have their own size limit.
+    /// The keys are visited, and the values of the first `max_values` keys are returned. A returned value adds only to the bytes that
+    /// are read. It is not charged as further visits, because the size limit of responses already bounds that work.
     Return { max_values: u64 },
     /// The values of the last `limit` keys are returned. The count visits keys in ascending order, so it does not know which are the
     /// last. It estimates their size as `limit * largest`, but at most `total`.
@@ -92,11 +92,11 @@ enum KeyUse {
         /// The size of all values that were counted so far.
         total: u64,
     },
-    /// All values are fetched, whether or not they are returned.
+    /// All values are fetched, whether or not they are returned. Each value is charged as `visits_per_value` further visits.
     Fetch { visits_per_value: u64 },
     /// The keys are deleted, and the values of the first `max_values` are returned.
     Delete { max_values: u64 },
-    /// A put keeps the existing value, which is written again.
+    /// The key's existing value is written again, by a put with `ignore_value`.
     Copy,
 }
 
@@ -127,7 +127,7 @@ impl KvMachine {
     }
 
     /// Works like [`Self::reach`], for a read-only transaction that is evaluated without the log. Only the key visits of its ranges
-    /// count. Such a transaction blocks no other request while it fetches values, and that time is charged separately.
+    /// are counted. Its values are not: fetching them blocks no other request, and the time for that is charged separately.
     pub(crate) fn reach_of_read_only_txn(&self, id: GroupId, txn: &TxnRequest) -> Option<Reach> {
         let mut reach = Reach::default();
         reach.add_txn(txn);
@@ -145,8 +145,8 @@ impl KvMachine {
 
     /// Returns `reach`, or `None` if the request is too cheap to need counting.
     fn keep_if_costly(&self, id: GroupId, mut reach: Reach) -> Option<Reach> {
-        // A lease's expiry deletes all its keys, so the two limits of a deletion also apply to each lease. In a group with fewer than
-        // `MAX_DELETED_KEYS` keys, only a long key can make a lease exceed a limit. The attachments of short keys then need no check.
+        // A lease's expiry deletes all its keys, so the two limits of a deletion also apply to each lease. If the whole group has fewer
+        // than `MAX_DELETED_KEYS` keys, short keys cannot make a lease exceed either limit. Only the long keys are then checked.
         if !reach.lease_attachments.is_empty() && self.key_count_bound(id) < MAX_DELETED_KEYS {
             let is_long = |key: &Bytes| key.len() as u64 > SHORT_KEY_BYTES;
             reach.lease_attachments.retain(|(_, key)| is_long(key));
@@ -202,8 +202,8 @@ impl KvMachine {
 }
 
 impl Reach {
-    /// Whether the request can store more bytes than it carries. A put with `ignore_value` is an example. The amount then depends
-    /// on the requests that are applied before this one.
+    /// Whether the request can store more bytes than it carries. For example, a put with `ignore_value` stores the key's old value
+    /// again. The stored size then depends on the requests that are applied before this one.
     pub(crate) fn amplifies_writes(&self) -> bool {
         self.auth_change.is_some() || self.ranges.iter().any(|range| range.usage == KeyUse::Copy)
     }
@@ -388,7 +388,7 @@ struct WorkCounter {
 
 impl WorkCounter {
     /// Counts up to `STEP_KEYS` keys of a span, as a read at revision `at` sees them. Returns the key at which the next step
-    /// starts, or `None` at the end of the span. Updates `usage` for the remainder of the span.
+    /// starts, or `None` at the end of the span. Updates the counters in `usage`, such as the number of values that remain to return.
     fn step(
         &mut self,
         group: &Group,

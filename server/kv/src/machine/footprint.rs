@@ -1,7 +1,7 @@
 //! Tracks each group's memory use (its *footprint*), and aborts the loading of a key index that would not fit into memory.
 //!
 //! A group's index is its in-memory map from keys to revisions. It is built from the store when a request needs it, so idle groups
-//! may together hold more data than fits into memory. Without a limit:
+//! may together hold more data than fits into memory. Without a limit on loading, this could happen:
 //! 1. the clients of all those groups return at the same time;
 //! 2. each request keeps an index in memory;
 //! 3. the kernel kills the node, and does so again after each restart.
@@ -80,10 +80,11 @@ impl Inner {
         Err(StoreError::Storage(cause.into()))
     }
 
-    /// Returns the total that must fit into memory for this build to continue: the resident bytes of all groups, except those of
-    /// smaller indexes that are also being built. If memory is short, those smaller builds abort at their next step.
+    /// Returns the total that must fit into memory for the build of this group's index to continue.
     ///
-    /// The exception lets the largest build finish. Without it, two builds of which only one fits would both abort and restart forever.
+    /// The total is the sum of the resident bytes of all groups, but omits smaller indexes that are being built at the same time. If
+    /// memory is short, those smaller builds abort at their next step, and the largest build can finish. If they counted, two builds
+    /// of which only one fits would both abort and restart forever.
     fn competing_bytes(&self, id: GroupId, built_bytes: u64) -> u64 {
         let slots = self.slots.read();
         let counted = slots.iter().filter_map(|(other, slot)| {

@@ -1,17 +1,18 @@
 //! Reports the free space ("room") and the failures of the disk that holds the store. The node uses these reports to refuse writes
 //! before the disk is completely full, and to move leadership away from a failing disk.
 //!
-//! A group *needs* this node if it cannot commit without it, because its voters with free disk space form no quorum. The node keeps
-//! its last free space for such a group, so that the group can still commit deletions.
+//! A group is *dependent* if it cannot commit without this node. For example, a group of three voters is dependent if the disk of
+//! another voter is full. The node keeps its last free space for dependent groups, so that they can still commit deletions.
 //!
-//! As the disk fills, these conditions become true one after another:
+//! The *reserve* is the disk space that ordinary log entries must leave free. As the disk fills, these conditions become true one
+//! after another:
 //!
-//! | Condition | Refused from then on |
-//! |---|---|
-//! | [`KvMachine::lacks_room_to_grow`] | Requests that add data, such as puts |
-//! | [`KvMachine::lacks_room_for_shared_entries`] | The log entries of groups that do not need this node |
-//! | [`KvMachine::lacks_room`] | The log entries of groups that need this node, except entries that may free space |
-//! | [`KvMachine::lacks_room_for_group`], for a group that needs this node | The remaining entries of that group |
+//! | Condition | Free space is below | Refused from then on |
+//! |---|---|---|
+//! | [`KvMachine::lacks_room_to_grow`] | 1.25 reserves | Requests that add data, such as puts |
+//! | [`KvMachine::lacks_room_for_shared_entries`] | 1.125 reserves | The log entries of groups that are not dependent |
+//! | [`KvMachine::lacks_room`] | 1 reserve | The log entries of dependent groups, except those that may free space |
+//! | [`KvMachine::lacks_room_for_group`], for a dependent group | 0.125 reserves | All log entries of that group |
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,7 +33,7 @@ impl KvMachine {
     }
 
     /// Whether the disk is too full for any command of this group, even a deletion. For most groups this equals `Self::lacks_room`.
-    /// A group that needs this node may use more of the disk, for commands that free space.
+    /// A dependent group may use more of the disk, for commands that free space.
     #[doc(hidden)]
     pub fn lacks_room_for_group(&self, group: GroupId) -> bool {
         let admits_freeing_commands = || self.inner.store.space.admits(Priority::Freeing);
@@ -42,7 +43,7 @@ impl KvMachine {
 
     /// Whether the disk is too full for ordinary log entries. The condition clears by itself once there is free space.
     ///
-    /// Commands that free space are still accepted in a group that needs this node for its quorum.
+    /// Commands that free space are still accepted in a dependent group.
     pub fn lacks_room(&self) -> bool {
         !self.inner.store.space.admits(Priority::Entries)
     }
@@ -58,8 +59,7 @@ impl KvMachine {
         self.account().room(Priority::Puts)
     }
 
-    /// Whether the disk is too full for the entries of groups that do not need this node ("shared" entries). The threshold lies
-    /// halfway between those of `lacks_room_to_grow` and `lacks_room`.
+    /// Whether the disk is too full for *shared* entries: those of groups whose other voters can form a quorum without this node.
     #[doc(hidden)]
     pub fn lacks_room_for_shared_entries(&self) -> bool {
         !self.account().admits(Priority::SharedEntries)
@@ -95,7 +95,7 @@ impl KvMachine {
         device.record_leaders(Instant::now(), other_leader)
     }
 
-    /// Whether the disk returns errors, or its reads take too long. `refresh_disk_state` detects its recovery.
+    /// Whether the disk returns errors, or its reads take too long. `refresh_disk_state` detects when the disk works again.
     #[doc(hidden)]
     pub fn has_failing_disk(&self) -> bool {
         self.inner.store.device().is_failing()
@@ -110,7 +110,7 @@ impl KvMachine {
         self.inner.store.space.retry_transient(call)
     }
 
-    /// Waits until at least half of the reserve is free. The reserve is the disk space that ordinary log entries must leave free.
+    /// Waits until at least half of the reserve is free.
     pub(crate) fn wait_for_reserve(&self) -> Result<(), KvError> {
         let space = &self.inner.store.space;
         Ok(space.retry_while_full(|| space.check_reserve())?)

@@ -7,8 +7,7 @@
 //!
 //! The state machine's scheduler runs these steps in the background. A client's request to defragment runs them at once.
 //!
-//! The index of an idle group may be unloaded. `read_with_index` loads the index and then runs a closure on the group.
-//! `read_without_index` leaves an idle group unloaded. This file calls both with an empty closure, only for their waiting and their errors.
+//! The key index is loaded on demand, so an idle group may not have it in memory.
 
 use multiraft_engine::types::GroupId;
 
@@ -27,7 +26,7 @@ impl KvMachine {
     ///
     /// Files that a snapshot or a backup is reading are deleted when it ends.
     pub fn defragment(&self, id: GroupId) -> Result<(), KvError> {
-        // Log entries are queued while the group loads, and a compaction may be among them. This read waits until they are applied.
+        // Log entries are queued while the index loads, and a compaction may be among them. This empty read waits until they are applied.
         self.inner.read_without_index(id, |_| ())?;
         if let Some(slot) = self.inner.find_slot(id) {
             self.inner.collect_garbage(id, &slot, Effort::Complete)?;
@@ -47,7 +46,7 @@ impl Inner {
     ) -> Result<(), KvError> {
         // The merge below runs even if the sweep fails. On a full disk, the sweep's checkpoint may need the space that the merge frees.
         let sweep_result = self.sweep(id, slot);
-        // A group's instance id changes when a snapshot replaces its state. It is `None` while the group has no state in memory.
+        // The instance id changes when a snapshot replaces the group's state. The closure returns `None` if no state is in memory.
         let instance_id_of = |slot: &Slot| {
             slot.memory
                 .read()
@@ -62,12 +61,13 @@ impl Inner {
         }
         if let Err(error) = merge_result {
             let _checkpoint_lock = slot.checkpoint_lock.lock();
-            // `halt_if_damaged` stops a group whose files are damaged, and returns any other error. It can stop only a group that has
-            // state in memory. For any other group, the caller gets the error.
+            // Damaged files *halt* their group: the replica applies no further entries. A group without state in memory cannot be
+            // halted, so the caller gets the error.
             if old_instance_id.is_none() {
                 return Err(error.into());
             }
-            // If the instance has changed, the error is ignored: it belongs to files that a snapshot has replaced meanwhile.
+            // If the instance id has changed, the error is ignored: it belongs to files that a snapshot has replaced meanwhile.
+            // `halt_if_damaged` returns any error other than damage.
             if instance_id_of(slot) == old_instance_id {
                 halt_if_damaged(id, slot, error)?;
             }
@@ -97,7 +97,7 @@ impl Inner {
             if !needs_sweep || self.store.space.is_stopping() {
                 return Ok(());
             }
-            // This read loads the index for the next step.
+            // This empty read loads the index for the next step.
             self.read_with_index(id, |_| ())?;
             self.with_loaded_group(id, Group::sweep);
         }

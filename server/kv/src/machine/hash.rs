@@ -42,7 +42,7 @@ pub struct Part {
     pub first: i64,
     /// The last revision.
     pub last: i64,
-    /// The revision at which the group is compacted. An earlier change is hashed only if it was still its key's current value then.
+    /// The revision at which the group is compacted. An older change is hashed only if it holds its key's value at that revision.
     pub compacted: i64,
 }
 
@@ -65,7 +65,7 @@ struct HistoryView {
     unstored: Vec<Arc<Change>>,
     /// The revision from which the changes are read from `unstored` instead of `view`.
     first_unstored: Revision,
-    /// The id of the group's in-memory instance, which changes if a snapshot replaces the group.
+    /// The group's `instance_id` when the view was taken. The group gets a new one if a snapshot replaces its state.
     instance_id: u64,
 }
 

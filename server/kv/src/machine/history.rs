@@ -7,9 +7,11 @@
 //! A *new* watcher fails if its start revision is compacted. An *existing* watcher, which has received all earlier changes, still
 //! gets compacted changes as long as they are in memory.
 //!
-//! A change's *predecessor* is the previous change of the same key. Its *previous state* is the key's value before its transaction.
-//! For example, a key has the value A, and one transaction puts B and then deletes the key. The deletion's predecessor is the put
-//! of B, and its previous state is A. As in etcd, all changes of one transaction share one `revision.main`.
+//! A watcher can also ask for a change's *previous state* (etcd's `prev_kv`): the key's value before the change's transaction. That
+//! state is found through *predecessors*: a change's predecessor is the previous change of the same key. For example, a key has the
+//! value A, and one transaction puts B and then deletes the key. The deletion's predecessor is the put of B, but its previous state is A.
+//!
+//! As in etcd, all changes of one transaction share one `revision.main`.
 
 use std::sync::Arc;
 

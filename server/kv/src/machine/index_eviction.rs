@@ -1,13 +1,16 @@
 //! Limits the memory of indexes. A group's *index* is its in-memory map from keys to revisions, which is loaded on demand. A load
 //! that would exceed the limit *evicts* (unloads) other indexes. Reading many idle groups in turn thus does not fill the memory.
 //!
-//! | Not evicted by a load | Reason |
+//! A load does not evict these indexes:
+//!
+//! | Index | Reason |
 //! |---|---|
 //! | A pinned index | A request in flight needs the index. |
 //! | A thrashing index: it was loaded again soon after its last eviction | Such groups would evict each other at each request. |
 //!
-//! The largest index does not count towards the limit. Otherwise each small load would evict a very large group. Thrashing indexes are
-//! evicted only when the node is out of memory (`footprint.rs`).
+//! The exception is a node that is out of memory, which also evicts thrashing indexes (`footprint.rs`).
+//!
+//! The largest index does not count towards the limit. Otherwise each small load would evict the index of a very large group.
 //!
 //! A [`Slot`] holds one group's in-memory state and its locks.
 

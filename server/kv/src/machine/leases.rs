@@ -69,10 +69,10 @@ pub struct LeaseInfo {
 pub struct LeaseTime {
     /// The term of the group's last applied entry.
     pub term: Term,
-    /// A lower bound for the remaining time, if this node is the leader of that term.
+    /// A lower bound for the remaining time. The bound is valid only if this node is the leader of `term`.
     pub remaining: Duration,
-    /// The TTL minus the time since this node applied the last renewal, including any periods without a leader. It serves as
-    /// the estimate when the leader runs an older release, which never pauses a lease.
+    /// The TTL minus the time since this node applied the last renewal, including any periods without a leader. A leader that
+    /// runs an older release counts those periods too, so this is the estimate under such a leader.
     pub remaining_without_pauses: Duration,
 }
 
@@ -84,8 +84,8 @@ pub(super) struct LeaseWork {
 }
 
 impl KvMachine {
-    /// The delay between the end of a lease's TTL and its expiry. The response to a renewal may therefore promise the full TTL,
-    /// provided that the renewal has taken at most this time.
+    /// The delay between the end of a lease's TTL and its expiry. A client starts its countdown only when the response to its renewal
+    /// arrives. If that response is delayed by at most this margin, it can still promise the full TTL.
     pub const LEASE_MARGIN: Duration = Duration::from_millis(400);
 
     /// Returns the remaining time of the lease `id`, which is zero if it does not exist. Never waits: returns `None` while the group
@@ -188,8 +188,8 @@ impl KvMachine {
         }
     }
 
-    /// Sets the function that selects the groups whose leases are paused, because clients cannot reach them yet, as during an
-    /// import. Paused leases do not age. Only the first call has an effect.
+    /// Sets the function that selects the groups whose leases are *paused*: they do not age. This serves groups that clients cannot
+    /// reach yet, as during an import. Only the first call has an effect.
     #[doc(hidden)]
     pub fn hold_leases_of(&self, is_paused: Box<dyn Fn(GroupId) -> bool + Send + Sync>) {
         self.inner.lease_pause_filter.get_or_init(|| is_paused);

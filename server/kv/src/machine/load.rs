@@ -10,7 +10,7 @@
 //!        └─▶ large group: deferred, while a loader thread or a reader builds the index ───┘
 //! ```
 //!
-//! The group's `Slot` holds its locks, its deferred entries and its `Memory`, which is one of these:
+//! The group's `Slot` holds its locks, its deferred entries and its `Memory`, which says how much of the state is in memory:
 //!
 //! | `Memory` | Content |
 //! |---|---|
@@ -19,7 +19,7 @@
 //! | `Loaded` | Everything. |
 //! | `Discarded`, `Damaged` | Nothing, until the Raft engine replaces or removes the group's state. |
 //!
-//! The slot also has lock-free copies of some fields, so `refresh_copies` follows a change of the `Memory`.
+//! The slot also has lock-free copies of some of the group's fields. `refresh_copies` updates them after a change of the `Memory`.
 //!
 //! Deferred entries are applied as soon as the index is built, and before any reader sees the group.
 //!
@@ -62,8 +62,8 @@ pub(super) enum KeyIndex {
 /// Entries that wait until their group is in memory.
 #[derive(Default)]
 pub(super) struct Deferred {
-    /// The waiting entries. `Some` means that a load is running or queued, even if the list is still empty. New entries must then be
-    /// deferred. `None` means that they can be applied directly.
+    /// The waiting entries. `Some` means that a load is *pending* (running or queued), even if the list is still empty. New entries
+    /// must then be deferred. `None` means that they can be applied directly.
     entries: Option<Vec<Entry>>,
     /// The total size of their payloads.
     bytes: usize,
@@ -87,7 +87,6 @@ impl Deferred {
         self.entries.get_or_insert_default().extend(entries);
     }
 
-    /// Whether a load is running or queued.
     fn is_load_pending(&self) -> bool {
         self.entries.is_some()
     }
@@ -189,7 +188,7 @@ impl Inner {
             // The pin keeps the index from being unloaded again before the read.
             pin.get_or_insert_with(|| self.pin(id));
             slot.on_load_requested();
-            // Other indexes are unloaded until an index with this many keys fits.
+            // Other indexes are unloaded until this one fits. `slot.keys` is an upper bound for its number of keys.
             self.evict_indexes(slot.keys.load(Ordering::Relaxed));
             self.load_and_apply_deferred(id, &slot)?;
         }
@@ -283,7 +282,7 @@ impl Inner {
     }
 
     /// Frees the index of a group whose changes are all on disk. The index stays if a request has pinned it, or if it was used
-    /// since the background scheduler's last round.
+    /// since the background scheduler last looked for idle groups.
     pub(super) fn unload(&self, id: GroupId, slot: &Slot) {
         let checkpoint_lock = slot.checkpoint_lock.lock();
         let mut memory = slot.memory.write();
@@ -313,9 +312,9 @@ impl Inner {
 
     /// Applies the deferred entries, and returns whether there were any. Afterwards new entries are no longer deferred.
     ///
-    /// If the caller holds `checkpoint_lock`, checkpoints are written between the entries. They bound the memory: a few small entries
-    /// can delete all keys, and each deletion stays in memory until a checkpoint. The kernel could otherwise kill the node, and do so
-    /// again at each replay.
+    /// If the caller passes `checkpoint_lock`, checkpoints are written between the entries to bound the memory. A few small entries
+    /// can delete all keys, and each deletion stays in memory until a checkpoint. Without checkpoints the node could run out of memory,
+    /// and would do so again at each replay.
     fn apply_deferred(
         &self,
         id: GroupId,
@@ -349,7 +348,8 @@ impl Inner {
                     tracing::warn!(group = %id, %error, "a checkpoint has failed");
                     checkpoint_lock = None;
                 }
-                // No client receives the response, so its memory budget is 0 bytes. The inner error is the group's, the outer the store's.
+                // No client receives the response, so its memory budget is 0 bytes. An inner `Err` concerns only this group, and an
+                // outer `Err` is a failure of the store.
                 let failure = match self.apply_or_halt(id, memory, &entry, &mut 0, &mut halted) {
                     Ok(Ok(_)) => continue,
                     Ok(Err(error)) => error,
@@ -364,9 +364,13 @@ impl Inner {
     /// Locks a group's memory for applying a batch of its entries. If that would block other groups for too long, defers the
     /// entries and returns `None`.
     ///
-    /// 1. While a load is pending, the batch is deferred. If the deferred entries exceed their budget, this thread waits instead.
-    /// 2. A batch that needs no load gets the lock.
-    /// 3. A small group is loaded on this thread. A large group is queued for a loader thread, and the batch is deferred.
+    /// | Situation | Action |
+    /// |---|---|
+    /// | A load is pending. | The batch is deferred. |
+    /// | A load is pending, and the deferred entries have used up their memory budget. | This thread waits for the load. |
+    /// | The index is loaded, or the batch does not need it. | The lock is returned. |
+    /// | The batch needs the index of a small group. | This thread loads the index, and the lock is returned. |
+    /// | The batch needs the index of a large group. | The load is queued for a loader thread, and the batch is deferred. |
     pub(super) fn lock_or_defer<'a>(
         &self,
         id: GroupId,
@@ -377,8 +381,8 @@ impl Inner {
         loop {
             {
                 let mut deferred = slot.deferred.lock();
-                // A pending load may end soon, so a batch first waits once for the lock. It skips that wait if earlier entries are
-                // deferred already.
+                // A pending load may end soon, so this thread waits once for the lock before it defers a batch. If earlier entries are
+                // deferred already, it defers the batch at once.
                 let should_defer =
                     deferred.is_load_pending() && (has_waited || deferred.has_entries());
                 if should_defer && deferred.bytes < self.budget.deferred {
@@ -407,8 +411,8 @@ impl Inner {
             slot.refresh_copies(&memory);
             slot.on_load_requested();
             if slot.deferred.lock().is_load_pending() {
-                // Another thread owns the pending load, but has not begun it or must retry it. The next iteration defers the batch,
-                // unless the deferred entries exceed their budget.
+                // A load is pending, but the lock was free: the loading thread has not begun yet, or waits to retry. The next iteration
+                // defers the batch, unless the deferred entries exceed their budget.
                 drop(memory);
                 thread::sleep(LOCK_TIMEOUT);
             } else if row_count > MAX_INLINE_LOAD_ROWS || !self.load_inline(id, &mut memory) {

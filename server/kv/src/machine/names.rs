@@ -31,7 +31,8 @@ struct NameIndex {
     fences: BTreeMap<GroupId, Fence>,
     /// The groups that have each name.
     groups: BTreeMap<String, BTreeSet<GroupId>>,
-    /// The last names of groups whose state was discarded on this node, either to install a snapshot or to remove the group.
+    /// The groups whose state this node has discarded, by their last name. A state is discarded to install a snapshot, or to remove
+    /// the group.
     discarded: BTreeMap<String, GroupId>,
 }
 
@@ -44,7 +45,7 @@ impl Names {
         let index = &mut *self.index.write();
         index.remove(group);
         index.fences.extend(fence.map(|fence| (group, fence)));
-        // The group has state now, and the name is in use, so `discarded` must list neither of them.
+        // The group has a state, and the name is in use. `discarded` must therefore list neither this group nor this name.
         index
             .discarded
             .retain(|old_name, old_group| old_name != name && *old_group != group);

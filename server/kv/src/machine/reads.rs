@@ -97,8 +97,8 @@ impl KvMachine {
 
     /// Works like [`Self::range`], but checks the sender's permission, and that the group has applied the entry `needed`.
     ///
-    /// Without the check of `needed`, a removed group would read as empty:
-    /// 1. The leader confirms the read.
+    /// Without the check of `needed`, a removed group could read as empty:
+    /// 1. The leader confirms a linearizable read, and returns the log index `needed`.
     /// 2. This node leaves the group, and deletes the group's data.
     /// 3. The read finds no key.
     pub fn range_after(
@@ -117,7 +117,8 @@ impl KvMachine {
     /// 1. While the keys are found in the index, it gets the minimum size of the response, in increments.
     /// 2. While the values are read, it is called for each key. It then gets only the bytes that the first phase has not reported.
     ///
-    /// For example, if the first phase has reported 100 bytes, and three keys add 60 bytes each, the second phase reports 0, 20 and 60.
+    /// For example, three keys take 60 bytes each, and the first phase has reported 100 bytes. The second phase then reports 0, 20 and
+    /// 60 bytes, which brings the total to 180.
     pub fn range_while(
         &self,
         id: GroupId,
@@ -238,7 +239,7 @@ impl KvMachine {
     /// Returns a key's create and mod revisions from the index, or zeros if the key is absent or the index is not loaded. Never waits:
     /// returns `None` while the group is being changed.
     ///
-    /// The node uses this method to check the key of a lock's holder, while another client waits for that lock (etcd's `Lock` call).
+    /// This method serves etcd's `Lock` call: while a client waits for a lock, the node checks the key of the lock's holder.
     pub(crate) fn key_revisions_now(&self, id: GroupId, key: &[u8]) -> Option<(i64, i64)> {
         let Some(slot) = self.inner.find_slot(id) else {
             return Some((0, 0));
@@ -305,10 +306,11 @@ impl KvMachine {
         })
     }
 
-    /// Takes a [`Cut`], a point-in-time view for the continuous backup. The group's index is not loaded for this.
+    /// Takes a [`Cut`]: a point-in-time view of a group, from which the continuous backup writes its uploads. The group's index is
+    /// not loaded for this.
     ///
-    /// From the cut, the backup can write a *slice*: an incremental upload with the changes whose revisions are above `after`.
-    /// `streams` says whether the backup also wants to write a full copy.
+    /// An incremental upload, called a *slice*, has the changes whose revisions are above `after`. `streams` says whether the backup
+    /// wants only the slice, or also a full copy of the group.
     #[doc(hidden)]
     pub fn cut(&self, id: GroupId, after: Option<i64>, streams: Streams) -> Result<Cut, KvError> {
         self.inner.capture_state(id, KeyIndex::NotNeeded, |group| {
@@ -329,7 +331,7 @@ impl KvMachine {
         }
         self.inner.capture_state(id, KeyIndex::Needed, |group| {
             let mut cut = Cut::new(group, &self.inner.store, after, Streams::Slice)?;
-            // The "sweep" is the removal of the obsolete changes.
+            // `swept_digest` omits the obsolete changes that the compaction has yet to remove.
             cut.digest = Some(group.swept_digest().changes.0);
             Ok(cut)
         })?

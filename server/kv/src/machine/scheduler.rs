@@ -10,7 +10,7 @@
 //! The `gc_jobs` pool collects garbage. After a compaction, it *sweeps* (removes) the obsolete changes from the group's index. It also
 //! merges the files of the group's LSM tree, and reclaims their space.
 //!
-//! The scheduler's own thread also trims the caches. `run_scheduler` is the entry point.
+//! The scheduler's own thread also trims the caches of values and of watchers. `run_scheduler` is the entry point.
 //!
 //! `Inner` is the shared state of the key-value state machine, with one `Slot` for each group's in-memory state. A slot's locks are
 //! taken in this order: `checkpoint_lock`, `memory`, `deferred`.
@@ -63,11 +63,11 @@ pub(super) struct Scheduler {
     checkpoint_threshold: AtomicUsize,
     /// The number of groups whose index was in memory at the last check for idle groups.
     loaded_groups: AtomicUsize,
-    /// The bytes of the values that reads have missed in the cache in about the last half minute, as a decaying sum.
+    /// The total size of the values that reads have not found in the cache. The sum decays, so it covers about half a minute.
     pub missed_bytes: AtomicUsize,
     /// A checkpoint job unloads its group if that group was last used at or before this moment. `None` means that no group is due.
     unload_cutoff: Mutex<Option<Instant>>,
-    /// The last group whose cached values were evicted to the end of its keys. The eviction continues with the next group.
+    /// The last group in which the eviction of cached values has visited all keys. The eviction continues with the next group.
     eviction_cursor: Mutex<Option<GroupId>>,
 }
 

@@ -94,7 +94,7 @@ pub(super) struct Slot {
     pub unloaded_at: Mutex<Option<Instant>>,
     /// Whether the index was needed again just after it was last unloaded. Such an index is not evicted to make room for another.
     pub is_thrashing: AtomicBool,
-    /// The time before which failed background work on the group is not retried.
+    /// The earliest time at which failed background work on the group is retried.
     pub paused_until: Mutex<Instant>,
     /// The size of the group's data, as its quota counts it.
     pub bytes: AtomicU64,
@@ -102,8 +102,7 @@ pub(super) struct Slot {
     pub keys: AtomicU64,
     /// The memory of the group's unstored changes.
     pub unstored_bytes: AtomicUsize,
-    /// The memory that unloading the index would free. It includes the recent changes that are already in the store, and stay in
-    /// memory only for watchers.
+    /// The memory that unloading the index would free: that of the index, and of the stored changes that are cached for watchers.
     pub index_bytes: AtomicUsize,
     /// The group's current *footprint*: the memory of its leases, and of its index if that is in memory.
     pub resident_bytes: AtomicU64,
@@ -201,7 +200,7 @@ impl Slot {
         copy_flag(&self.is_corrupt, &|group| {
             group.corrupt_members.contains(&self.own_member_id)
         });
-        // A loading group does not count, because a deferred entry may enable authentication.
+        // The flag is false while the group is loading, because a deferred entry may enable authentication.
         let is_auth_disabled = memory
             .up_to_date_group()
             .is_some_and(|group| !group.auth.is_enabled());
