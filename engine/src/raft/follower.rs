@@ -38,8 +38,8 @@ impl Group {
             return;
         }
         if self.is_joining() {
-            // A joining replica takes no entries, but notes the leader's commit index. A peer that has applied less than that index may
-            // not know that this replica was added, so the replica will ignore that peer's claim that it is not a member.
+            // A joining replica takes no entries, but notes the leader's commit index. A peer may later claim that this replica is not a
+            // member. The replica ignores that claim if the peer has applied less than this index, and so may have missed its addition.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;

@@ -82,7 +82,7 @@ pub struct Progress {
     /// Whether the peer has declined a snapshot since it last accepted entries. A peer declines by acknowledging index 0.
     pub(super) has_declined_snapshot: bool,
     /// Whether a snapshot transfer has just succeeded, so that the peer's next snapshot request may be stale. The leader ignores that
-    /// request if the peer is a *joining* replica, which is new to the group. Without this rule:
+    /// request if the peer is new to the group. Without this rule:
     ///
     /// 1. The peer repeats its request during the transfer.
     /// 2. The transfer has its own connection, and ends before that request arrives.

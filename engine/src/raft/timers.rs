@@ -83,9 +83,9 @@ impl Group {
             }
             self.campaign();
         }
-        // A campaign clears the leader. A replica that could not campaign must forget its leader too, for two reasons:
-        // - The reset of `elapsed` above looks like a message from the leader. The replica would regard that leader as alive, and
-        //   refuse to vote for other candidates.
+        // A campaign clears the leader. A replica that has not started one must forget its leader too, for two reasons:
+        // - If `campaign` has declined to start, `elapsed` is still reset, as after a message from the leader. The replica would regard
+        //   that leader as alive, and refuse to vote for other candidates.
         // - An operator cannot recover a lost quorum on a replica that still names a leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);

@@ -220,9 +220,9 @@ impl<P, R> Shard<P, R> {
             let wants_leadership =
                 replica.raft.should_request_leadership() && replica.is_fit_to_lead(turn);
             if wants_leadership {
-                // The limit normally does not stop this request, because the node can later offer groups that prefer other nodes.
-                // If 12 groups prefer a node whose limit is 10, however, such offers cannot bring it back to the limit. That node
-                // sends requests only while it is below its limit.
+                // A request may take the node above its limit only if offers can bring it back. With a limit of 10, for example:
+                // - A node that 8 groups prefer may always request. It can later offer the groups that prefer other nodes.
+                // - A node that 12 groups prefer may request only while it leads fewer than 10.
                 let mut leader_balance = turn.leader_balance.lock();
                 let is_allowed = leader_balance.limit_allows_preferred_request();
                 if is_allowed {

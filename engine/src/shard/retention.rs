@@ -22,7 +22,7 @@ use crate::traits::Room;
 use crate::types::{GroupId, Index};
 
 const SWEEP_PERIOD: Duration = Duration::from_secs(1);
-/// An unused snapshot file stays this long, for another peer or an export.
+/// An unused snapshot file stays this long, in case another peer or an operator's export needs it.
 const FILE_GRACE: Duration = Duration::from_secs(15);
 /// Replaces [`FILE_GRACE`] while disk space is low.
 const SHORT_FILE_GRACE: Duration = Duration::from_secs(2);
@@ -51,7 +51,8 @@ pub(super) struct Retention {
     restored_index: Index,
     /// The number of sweeps since one of the replica's files was last used.
     sweeps_since_file_use: u32,
-    /// Whether a peer was sent a snapshot, and has not caught up yet. [`TRANSFER_ELECTION_TIMEOUTS`] then applies to all peers.
+    /// Whether a peer was sent a snapshot, and has not caught up yet. A transfer delays responses, so a silent peer then counts as dead
+    /// only after the longer [`TRANSFER_ELECTION_TIMEOUTS`].
     was_snapshot_sent: bool,
     /// Whether the space of one of the replica's files may still be a loan. Each use of a file sets the flag. A successful `end_loans`
     /// or the deletion of all files clears it.
@@ -95,7 +96,7 @@ impl<P, R> Replica<P, R> {
         self.has_backlog()
             || self.retention.was_snapshot_sent
             || self.retention.may_have_loan
-            // `reservation` holds the disk space and the transfer slot for the next snapshot file.
+            // `reservation` holds the disk space for the next snapshot file, and one of a limited number of slots for transfers.
             || self.reservation.needs_sweep()
             || self.has_unneeded_file(turn)
     }

@@ -9,7 +9,7 @@
 //! used bytes > SPACE_FACTOR * live bytes + SPACE_SEGMENTS * segment size
 //! ```
 //!
-//! An earlier rewrite would be wasted, because nearly always all records of the oldest segment are superseded in time. Without any
+//! An earlier rewrite would usually be wasted, because the victim's records are nearly always superseded before then. Without any
 //! rewrite, one old record of an idle group would keep its segment and all later ones on disk.
 
 use super::{Compactor, SPACE_FACTOR, SPACE_SEGMENTS};
@@ -47,8 +47,8 @@ pub(super) enum Round {
     NotNeeded,
     /// Each segment up to `last` is being rewritten once.
     Rewriting { last: SegmentId },
-    /// The log is still oversized after a round. The next round starts when the segment `active` is full, or the live bytes fall
-    /// below `min_live_bytes`.
+    /// The log is still oversized after a round. The next round starts when the segment that is being written (`active`) is full, or
+    /// the live bytes fall below `min_live_bytes`.
     Suspended {
         active: SegmentId,
         min_live_bytes: u64,

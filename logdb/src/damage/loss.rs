@@ -40,8 +40,9 @@ impl Walk<'_> {
             header,
         }) = next_header
         else {
-            // No valid header follows. The lost batches are those after `last_sequence`, the last one that the walk has passed, up to
-            // `durable_through`, the last one that is known to have been durable. Here, only an earlier repair can have recorded that.
+            // No valid header follows. `last_sequence` is the last batch that the walk has passed. All later batches are lost, up to
+            // `durable_through`, the last one that is known to have been durable. Without a later header, that knowledge comes from the
+            // record of an earlier repair.
             let first_sequence = self.last_sequence.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
@@ -50,7 +51,8 @@ impl Walk<'_> {
             };
             return Ok(Some((loss, length)));
         };
-        // `first_sequence` is the batch that should start at `offset`. At the start of the log it is unknown, and the header's is used.
+        // `first_sequence` is the number of the batch that should start at `offset`. At the start of the log, no earlier batch determines
+        // that number, so the number in `header` is used.
         let first_sequence = self.last_sequence.map_or(header.sequence, |last| last + 1);
         let is_in_sequence = header.sequence == first_sequence;
         // The result if all bytes up to offset `end` are lost, and with them the batches `first_sequence..next_sequence`.
@@ -99,8 +101,8 @@ impl Walk<'_> {
         if offset > 0 && !were_missing_batches_here {
             return Ok(None); // the segment ends normally
         }
-        // The rest of this segment is lost. Either case 2 applies, or `offset` is 0, so that the segment has no readable batch at all.
-        // In cases 1 and 3, the range of lost batches is empty.
+        // The rest of this segment is lost. In case 2, it held the missing batches. Cases 1 and 3 get here only if `offset` is 0, which
+        // means that the whole segment is unreadable. Its bytes are then recorded as lost, with an empty range of batches.
         let next_sequence = if header_starts_next_segment {
             header.sequence
         } else {

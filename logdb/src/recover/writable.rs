@@ -6,7 +6,8 @@
 //! The earlier segments are *sealed*. Each should have an *index file*, which summarizes its batches. Recovery reads that file instead
 //! of the segment, so the checksums of the segment's blocks stay *unverified*.
 //!
-//! All unused files go to a pool, the [`Reserve`]: the *prepared* next segment, and the *spares* for later segments.
+//! A pool, the [`Reserve`], manages the unused files. One of them may be *prepared*: it already has the name of the next segment. The
+//! others are *spares*, which are kept for later segments.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,12 +35,17 @@ pub(crate) struct Recovered {
     pub(crate) unverified: Vec<SegmentId>,
 }
 
-/// Prepares a scanned directory for writes. `scan.table` lists the segments that the log needs, and the last one is the active one.
-/// `scan.dead` lists the obsolete segments before them, and `scan.empty` the unused ones after them. `incarnation` is the directory's id.
+/// Prepares a scanned directory for writes. `incarnation` is the directory's random id. The scan has sorted the segments into three lists:
+///
+/// - `scan.dead` has the oldest segments, which the log no longer needs.
+/// - `scan.table` has the segments in use. The last one is the active segment.
+/// - `scan.empty` has the segments after the active one, which hold no valid batch.
+///
+/// The steps are:
 ///
 /// 1. Deletes leftover files, and finds the spares.
 /// 2. Zeroes the torn tail of the active segment, and reopens that segment for writes. A new log gets its first segment instead.
-/// 3. Schedules the missing index files, and lists the segments that still need verification.
+/// 3. Queues the missing index files for writing, and lists the segments that still need verification.
 /// 4. Passes the segments that the log no longer needs to the pool of files.
 pub(crate) fn make_writable(
     mut scan: Scan,
@@ -59,7 +65,7 @@ pub(crate) fn make_writable(
         prepared: None,
         indexed: prune_index_files(&scan.indexed_segments, &*disk)?,
     };
-    // Deletes the record of earlier repairs, if they are all obsolete.
+    // A file records the corrupt regions that an operator has repaired. It is deleted once all those repairs are obsolete.
     scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
     if let Some(active) = active {
         // Only a crash can leave a torn tail.
@@ -77,10 +83,10 @@ pub(crate) fn make_writable(
             .map_err(Error::io("syncing the log directory"))?;
     }
     let reserve = Reserve::new(disk, incarnation, options, existing, next_id);
-    // `indexed_segments` has an element for each segment, and the active one comes last. `is_on_disk` is true if recovery has read the
-    // segment's index file instead of the segment.
+    // `indexed_segments` pairs each segment in use with its index file, and the active segment comes last. If `is_on_disk` is true,
+    // recovery has read that file instead of the segment. Otherwise, recovery has read the segment and built the file in memory.
     //
-    // After a crash, the active segment has an index file only in this case:
+    // After a crash, the active segment is therefore unverified if its index file was on disk. That happens only in this case:
     // 1. The segment became full, and its index file was written.
     // 2. The node crashed before the next segment had a valid batch.
     // 3. Recovery has made the full segment active again.
@@ -116,7 +122,8 @@ pub(crate) fn make_writable(
         reserve.retire(id, bytes, Reuse::Allowed);
     }
     let mut state = State::new(scan.index, scan.table, scan.last_sequence, scan.oldest);
-    // Only a later batch header proves that a batch was durable. If the last batch lacks that proof, an empty batch must follow it.
+    // Each batch's header records which earlier batches were durable. If the last batch still needs that proof, the flag makes the log
+    // write an empty batch after it.
     state.is_tail_unproven = scan.is_tail_unproven;
     Ok(Recovered {
         state,

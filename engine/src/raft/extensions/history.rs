@@ -5,8 +5,7 @@
 //!
 //! Each leader therefore draws a random number for its term, the term's **mark**. Every replica stores the marks of the terms in
 //! its log. That list is its **lineage**. For example, two logs that give term 3 different marks belong to different histories.
-//!
-//! The lineage also keeps the random number of the leader that wrote entry 1, which distinguishes two bootstraps of a group.
+//! A lineage drops old marks, but always keeps that of the leader that wrote entry 1, which distinguishes two bootstraps.
 //!
 //! A replica checks a leader before it follows it:
 //!
@@ -22,7 +21,8 @@
 //! A voter checks only some candidates (`needs_check`). A response, such as a vote, needs no check: its sender has already applied
 //! these rules to the request.
 //!
-//! A node's [**incarnation**](super::incarnation) is the random id of its data directory. The membership records it for each member.
+//! A peer is identified by its node id and its [**incarnation**](super::incarnation), the random id of its data directory. The
+//! membership records each member's incarnation.
 //!
 //! This file has the state, and decides which messages need a check. The submodules are:
 //!
@@ -32,7 +32,7 @@
 //! | `history/report.rs` | The summary that a replica sends (step 2) |
 //! | `history/verdict.rs` | The comparison, and the reaction to its result (steps 3 to 5) |
 //! | `history/marks.rs` | The creation, storage and adoption of the lineage |
-//! | `history/export.rs` | A backup of the replica's state, which is needed if a peer has too few marks left for a check |
+//! | `history/export.rs` | A backup of the replica's state, for the case that a peer has dropped the marks that a check needs |
 
 mod export;
 mod marks;
@@ -56,7 +56,7 @@ use crate::types::{NodeId, Term};
 #[derive(Debug)]
 pub(in crate::raft) struct History {
     pub(in crate::raft) lineage: Lineage,
-    /// The leader's lineage, if its adoption must wait until the leader has replaced the conflicting entries at the end of this log.
+    /// The leader's lineage, while this log still ends in entries that the leader will overwrite. It replaces `lineage` afterwards.
     lineage_to_adopt: Option<Box<Lineage>>,
     /// Whether the replica's metadata in the log ([`Group::stored_membership`], which includes the lineage) is out of date.
     pub(in crate::raft) needs_write: bool,
@@ -95,7 +95,7 @@ struct VerifiedLeader {
 }
 
 impl History {
-    /// Creates the state at the replica's start. The log stores the lineage inside the membership, so this takes it out of `stored`.
+    /// Creates the state at the replica's start. On disk, the lineage is part of the membership, so it is moved out of `stored`.
     pub(in crate::raft) fn restore(stored: &mut Membership, seed: u64, incarnation: u64) -> Self {
         Self {
             lineage: stored.take_history_summary().unwrap_or_default().lineage,
@@ -174,11 +174,11 @@ impl Group {
 
     /// Whether the message must wait until the sender's history has been checked.
     ///
-    /// Only a replica with an *established* history checks candidates. The history is established once the replica's membership records
-    /// any incarnation, or once the replica has both a lineage and a committed entry.
+    /// Each leader needs a check. A candidate needs one only in the two cases below, and only if this replica's history is *established*:
+    /// its membership records any incarnation, or it has both a lineage and a committed entry.
     fn needs_check(&self, sender: Sender, rpc: &Rpc) -> bool {
         if self.is_quarantined() {
-            return false; // Such a replica may have lost votes or entries, so it neither follows nor votes.
+            return false; // A quarantined replica may have lost votes or entries, so it neither follows nor votes.
         }
         if is_from_leader(rpc) {
             return !self.is_verified_leader(sender);

@@ -12,15 +12,15 @@
 //!
 //! A replica is **uncounted** if its group has recorded another incarnation of its node. Its votes and acknowledgements do not count.
 //!
-//! A replica that has not applied the record yet still accepts a wiped node as the original member. `docs/internals/membership.md`
-//! lists the cases of this known gap.
+//! The protection has a known gap: until a replica has applied that configuration change, it accepts a wiped node as the original
+//! member. `docs/internals/membership.md` lists the cases.
 //!
 //! This file has the queries about incarnations. The submodules are:
 //!
 //! | Part | Subject |
 //! |---|---|
 //! | `incarnation/record.rs` | The configuration changes that record incarnations |
-//! | `incarnation/senders.rs` | The check of each message's sender, and the exceptions for outdated records |
+//! | `incarnation/senders.rs` | The check of each message's sender, and its exceptions for an outdated membership |
 //! | `incarnation/rejoin.rs` | The return of a wiped node |
 
 mod record;
@@ -57,7 +57,8 @@ impl Identity {
 }
 
 impl Group {
-    /// Returns a member's known incarnation: the one that the group has recorded, or else the one that has responded to this leader.
+    /// Returns the incarnation that the group has recorded for a member. If there is none, a leader returns the incarnation that it has
+    /// seen in the member's responses.
     pub(in crate::raft) fn incarnation_of(&self, node: NodeId) -> Option<u64> {
         let unrecorded = || match &self.role {
             Role::Leader(leader) => leader.unrecorded_incarnations.get(&node),
@@ -70,14 +71,16 @@ impl Group {
             .copied()
     }
 
-    /// Whether this replica's incarnation may vote for the candidate. Only an uncounted replica is restricted: the candidate must have
-    /// applied a newer configuration than the one that records the other incarnation.
+    /// Whether this replica's incarnation may vote for the candidate. Only an uncounted replica is restricted. The candidate must then
+    /// have applied a newer configuration than the one that records the other incarnation. The group may have added this node again in
+    /// that newer configuration.
     ///
     /// `request.configuration` is the index of the candidate's last applied configuration change.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
         if !self.group_has_other_incarnation() {
             return true;
         }
+        // The membership that records the other incarnation is one that a peer has reported, or else the applied one.
         let reported = self.report_of_other_incarnation();
         let excluding_membership = reported.unwrap_or(&self.membership);
         request.configuration > excluding_membership.index
@@ -89,7 +92,7 @@ impl Group {
         self.incarnation == 0 || recorded == Some(&self.incarnation)
     }
 
-    /// Whether this replica is uncounted: the applied membership, or a peer's newer one, has another incarnation of this node.
+    /// Whether this replica is uncounted: the applied membership, or one that a peer has reported, has another incarnation of this node.
     pub(in crate::raft) fn group_has_other_incarnation(&self) -> bool {
         self.membership
             .has_other_incarnation(self.node, self.incarnation)

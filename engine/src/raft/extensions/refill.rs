@@ -3,7 +3,7 @@
 //! In this file, the *state* is the state machine's data, and not the term, the vote or the log. A *witness* is a member that votes
 //! but stores no state. All other voters are voters *with data*.
 //!
-//! A replica can be unable to apply entries for four reasons:
+//! A replica can be unable to apply entries for four reasons. `StateMissing` is its request for a snapshot.
 //!
 //! | Cause | Remedy |
 //! |---|---|
@@ -12,8 +12,8 @@
 //! | An unapplied entry is unreadable. | The replica reports `StateMissing`, and the leader sends a snapshot. |
 //! | A newer release wrote the next entry. | The replica *halts*: it applies nothing until its node is upgraded. |
 //!
-//! In all four cases, the replica still knows its term, its vote and the terms of its entries ([`super::quarantine`] covers their loss).
-//! It therefore votes and acknowledges entries as before, and a group of two recovers without an operator.
+//! In all four cases, the replica still knows its term, its vote and the terms of its entries. It therefore votes and acknowledges
+//! entries as before, and a group of two recovers without an operator. [`super::quarantine`] covers the loss of that knowledge.
 //!
 //! Such a replica should not lead, because it could not apply the entries that it would commit. However, only a leader sends snapshots,
 //! and this replica may be the only member that can win an election. For example, it has the longer log of the only two running
@@ -119,12 +119,14 @@ impl Group {
     /// Whether a follower must withhold its acknowledgement of the entries up to `last`, because they may remove the last voter that
     /// has the state. After such a removal, no leader could send this replica a snapshot.
     ///
-    /// The result is true if both of these conditions hold:
-    /// - This replica lacks the state, or an unapplied configuration change makes it a witness.
-    /// - An uncommitted change up to `last` leaves no other voter with data.
+    /// After a restart, the replica must read its unapplied entries to find the configuration changes among them. That is the *scan*,
+    /// and the entries that it has not read yet are *unscanned*. The result can be true in three cases:
     ///
-    /// After a restart, the replica does not know which of its unapplied entries are configuration changes. These entries are *unscanned*
-    /// until it has read them (the *scan*). They may hide such a change, so the result can also be true as a precaution.
+    /// 1. The scan is still running, and the log may hold an uncommitted change.
+    /// 2. An unreadable entry blocks the scan, this replica lacks the state, and the log may hold an uncommitted change.
+    /// 3. An uncommitted change up to `last` leaves no other voter with data, and this replica lacks the state or will become a witness.
+    ///
+    /// Cases 1 and 2 are precautions, because the effect of the change is unknown.
     pub(in crate::raft) fn would_remove_last_voter_with_state(
         &self,
         last: Index,
@@ -141,13 +143,12 @@ impl Group {
             return false;
         }
         if self.must_scan_before_acknowledging() {
-            return true; // The acknowledgement waits for the scan.
+            return true; // Case 1: The acknowledgement waits for the scan.
         }
         let lacks_state = self.is_witness || self.log.needs_snapshot();
         if lacks_state && self.log.has_unscanned_entries() {
-            // An unreadable entry blocks the scan until a snapshot from the leader replaces that entry. The acknowledgement waits for
-            // that snapshot only if the leader has committed the entry, because a snapshot covers only committed entries. Waiting for
-            // an uncommitted entry could deadlock: its commit may need this acknowledgement.
+            // Case 2: The scan continues only after a snapshot has replaced the unreadable entry. Such a snapshot is possible only if
+            // the leader has committed that entry. If it has not, waiting could deadlock: the commit may need this acknowledgement.
             let is_snapshot_possible = self.log.unreadable() <= leader_commit;
             let may_hold_unknown_change = self.log.has_unscanned_uncommitted();
             // The result of a known change depends on the unscanned entries before it, so each uncommitted change counts as unsafe.
@@ -155,7 +156,7 @@ impl Group {
             return (may_hold_unknown_change && is_snapshot_possible)
                 || known_changes.any(|(index, _)| is_uncommitted_up_to_last(*index));
         }
-        // `logged_configurations` yields the index of each unapplied change, and the configuration after that change.
+        // Case 3: `logged_configurations` yields the index of each unapplied change, and the configuration after that change.
         let mut unapplied = self.logged_configurations();
         let will_be_witness = unapplied.any(|(_, next)| next.witnesses.contains(&self.node));
         let mut unapplied = self.logged_configurations();
@@ -218,7 +219,7 @@ impl Group {
             return;
         }
         // A halted follower ignores a transfer, and the leader does not know which followers have halted. Followers with equal logs are
-        // therefore tried in turn. `rotation` is the number of the current turn.
+        // therefore tried in turn. `rotation` selects one of them, and advances every `LAST_RESORT_TIMEOUTS` election timeouts.
         let rotation = leader.ticks / u64::from(LAST_RESORT_TIMEOUTS * self.limits.election_ticks);
         let election_ticks = u64::from(self.limits.election_ticks);
         let one_timeout_ago = leader.ticks.saturating_sub(election_ticks);

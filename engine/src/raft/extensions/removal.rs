@@ -8,8 +8,8 @@
 //! 4. When a quorum has sent notices, the replica tells its node to delete it (`maybe_finish_removal`).
 //!
 //! A notice holds a **report**: the sender's membership, its applied index, and a summary of its log. A **membership** is a configuration
-//! with the members' addresses and the index of its last change. Any report whose membership lacks the replica counts as a removal
-//! notice, even if another message (`CommitNotice` or `HistoryResponse`) carries it.
+//! with the members' addresses and the index of its last change. Other kinds of message hold a report too. Any report whose membership
+//! lacks the replica counts as a removal notice.
 //!
 //! This file has the state, and steps 1 and 2. The submodules are:
 //!
@@ -61,7 +61,7 @@ pub(in crate::raft) struct RemovalNotices {
     pub(in crate::raft) senders: BTreeMap<NodeId, PeerLog>,
     /// The highest term in the notices of those peers.
     pub(in crate::raft) term: Term,
-    /// Whether a notice was ignored because the replica must first scan its log for configuration changes.
+    /// Whether a notice was ignored because the replica has restarted, and has not scanned its log for configuration changes yet.
     needs_log_scan: bool,
 }
 
@@ -104,14 +104,14 @@ impl Group {
         };
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
-        // A new replica is not in the configuration either, but must not conclude that it was removed, so it does not ask. It has no
-        // first snapshot yet (`is_joining`), and waits for a role that it has requested (`is_join_pending`).
+        // A new replica does not ask, because it would mistake its absence from the configuration for a removal. A replica is new if it
+        // has no first snapshot yet (`is_joining`), and has not been given the role that it has requested (`is_join_pending`).
         //
-        // A learner that waits for its promotion meets only the second condition, and does ask. The promotion may be committed without
-        // its knowledge, and the group may have no other possible leader.
+        // A learner that waits for its promotion has its snapshot, so it does ask. The promotion may be committed without its knowledge,
+        // and the group may have no other possible leader.
         let is_new_replica = self.is_joining() && self.is_join_pending();
         let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
-        // A replica also asks periodically while the group has not recorded its incarnation.
+        // A replica also asks periodically until the membership records its incarnation, to learn whether another one is recorded.
         let is_incarnation_check_due = self.tick_incarnation_check();
         if is_exempt || !(is_period_over || is_incarnation_check_due) {
             return;
@@ -121,7 +121,8 @@ impl Group {
         }
     }
 
-    /// Returns all other nodes in the applied membership, in the newest reported one, and among the contacts given for a join.
+    /// Returns all other nodes in the applied membership, in the newest reported one, and among the nodes that this
+    /// replica was told to contact in order to join.
     pub(in crate::raft) fn known_peers(&self) -> BTreeSet<NodeId> {
         let mut peers = self.configuration.all();
         if let Some(removal_notices) = self.lifecycle.removal_notices() {
@@ -141,9 +142,9 @@ impl Group {
     /// this replica is a voter without a leader. That response is a `CommitNotice`, from which the member learns the commit index.
     pub(in crate::raft) fn on_membership_request(&mut self, from: NodeId) {
         if let Role::Leader(leader) = &mut self.role {
-            // The leader of an idle group stops its heartbeats after its peers have responded to one (`quiescence.rs`). This sender's
-            // response no longer counts, because the sender may be failing: a failing peer sends `WakeUp`, which has the same encoding
-            // as this request.
+            // This method also handles `WakeUp`, which has the same encoding, and which a node sends when it stops serving. The leader
+            // of an idle group pauses its heartbeats once its peers have responded to one (`quiescence.rs`). It must not rely on an
+            // earlier response of a peer that may have stopped.
             leader.reads.forget_heartbeat_response(from);
         }
         if !self.configuration.contains(from) {

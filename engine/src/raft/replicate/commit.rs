@@ -6,8 +6,8 @@
 //! - After a loss of quorum, an operator can force a *quorum recovery*, and names the members that are left (the *survivors*). The leader
 //!   then removes the lost members. Until the survivors are a quorum of the configuration, an entry commits when all of them have it.
 //!
-//! The *halves* of a configuration are the incoming and the outgoing voters of joint consensus (Raft §6). The outgoing half is empty
-//! at other times.
+//! The *halves* of a configuration are its two sets of voters in joint consensus (Raft §6), the new and the old one. Outside joint
+//! consensus, the old half is empty.
 
 use crate::raft::membership::Configuration;
 use crate::raft::progress::Wanted;
@@ -21,7 +21,7 @@ impl Group {
     /// That entry must be of the current term. An entry of an earlier term can still be overwritten even if a majority stores it
     /// (Raft §5.4.2, Figure 8). The leader counts its own log only up to the durable index (thesis §10.2.1).
     pub(in crate::raft) fn maybe_commit(&mut self) -> bool {
-        // If a quorum recovery has forced this leader's election, the former leader may still serve reads under its lease.
+        // After a quorum recovery, commits wait until the former leader's read lease has ended. Its reads would otherwise be stale.
         if self.awaits_lease_end() {
             return false;
         }
@@ -37,7 +37,7 @@ impl Group {
                 peer.map_or(Index::ZERO, |peer| peer.matched)
             }
         };
-        // `recovery_limit` is `None` except in a quorum recovery. It is the last index that the survivors may commit without a quorum.
+        // `recovery_limit` is the last index that the survivors may commit while they are not a quorum. It is `None` at all other times.
         let survivors = leader.survivors.as_ref();
         let recovery_limit = survivors.and_then(|survivors| self.recovery_commit_limit(survivors));
         // `replicated` is the highest index that enough replicas hold. `commit_limit` may keep the commit index below it.
@@ -49,7 +49,8 @@ impl Group {
         } else {
             return false;
         };
-        // An entry of this term on a quorum makes all earlier ones safe, even while a pending change delays its own commit.
+        // The term is checked at `replicated`, even if `commit_limit` is lower. Once a quorum holds an entry of this term, no earlier
+        // entry can be overwritten.
         let is_current_term = self.log.term(replicated) == Some(self.hard_state.term);
         // In a quorum recovery, the term does not matter once all survivors hold the log up to `recovery_limit`.
         let has_reached_recovery_limit = recovery_limit == Some(replicated);
@@ -97,19 +98,21 @@ impl Group {
 
     /// Returns the upper bound for the commit index while a configuration change is pending.
     ///
-    /// A voter that the change does not remove is a *remaining* voter. An entry after the change commits only when every majority
-    /// includes a remaining voter that holds the entry.
+    /// Three rules set the bound:
     ///
-    /// The rule exists for peers that run release 0.4.0 or earlier. If the change removes such a peer, the peer ignores its own later
-    /// entries when it decides on a vote. Without the rule, a committed entry could be lost:
+    /// - After a restart, any unapplied entry may be a change. Nothing commits until those entries have been scanned for changes.
+    /// - The change itself commits only when a voter that may lead afterwards holds it (`has_electable_voter_after`).
+    /// - An entry after the change commits only when every majority includes a *remaining* voter that holds the entry. A remaining
+    ///   voter is a current voter that the change does not remove.
+    ///
+    /// The third rule exists for peers that run release 0.4.0 or earlier. If the change removes such a peer, the peer ignores
+    /// its entries after the change when it decides on a vote. Without the rule, a committed entry could be lost:
     ///
     /// 1. Leader L of {L, X, Y} appends the removal of X, and then another entry.
     /// 2. L and X have both entries, so they are committed.
-    /// 3. L fails, and X elects Y, which lacks the second entry.
+    /// 3. L fails. X ignores the second entry, and elects Y, which lacks it.
     ///
-    /// The rule does not wait for a member that the change adds, because that member is sent nothing before the change is applied.
-    ///
-    /// After a restart, any unapplied entry may be such a change. Nothing commits until those entries have been scanned for changes.
+    /// A member that the change adds is not a remaining voter, because it is sent nothing before the change is applied.
     fn pending_change_commit_limit(&self, matched: &impl Fn(NodeId) -> Index) -> Index {
         let end = self.log.last();
         if self.log.has_unscanned_entries() {
@@ -135,15 +138,17 @@ impl Group {
             .unwrap_or_default();
         // The remaining voters must hold an entry of the current term, as in Raft's Figure 8. Otherwise:
         // 1. The log has the change, then entry A of an earlier term, and then entry B of this term.
-        // 2. The remaining voters hold A, but B reaches a quorum only with the removed voter. A is committed.
-        // 3. The removed voter helps to elect a candidate that has the change and a later last term than A's, but lacks A.
+        // 2. B reaches a quorum with the help of the removed voter. The remaining voters hold only A, so the leader commits up to A.
+        // 3. A candidate has the change and lacks A, but its log ends in a later term than A's.
+        // 4. That log counts as newer than one that ends in A. The candidate wins with the removed voter's help, and overwrites A.
         if self.log.term(on_remaining_voters) != Some(self.hard_state.term) {
             return index; // the change itself may commit, but no later entry
         }
         on_remaining_voters.max(index)
     }
 
-    /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`.
+    /// Whether the change at `index` has reached a voter that may lead in the resulting configuration, `next`. The result is also true
+    /// if the change is already committed, or the group has no witness.
     ///
     /// A *witness* is a voter that stores no data, only entry headers, and cannot lead. In a group with a witness, the change must not
     /// commit until this function returns true. Otherwise:

@@ -1,14 +1,13 @@
 //! Collects the **effects** of a replica's **core** (its Raft logic): log writes, messages, committed entries, and changes of its status.
 //!
-//! The effects are collected at the end of a **turn**, which is one iteration of the shard's event loop. Committed entries go to the
-//! **apply stage**, the worker that runs the state machine.
-//!
-//! The shard calls `collect_effects` for each replica that is marked as dirty. That method has four steps:
+//! A **shard** is an event loop that runs many replicas, and a **turn** is one iteration of that loop. At the end of a turn, the shard
+//! calls `collect_effects` for each replica that may have effects (`is_dirty`). That method has five steps:
 //!
 //! 1. It gives the core the inputs that were deferred: ticks, proposals and reads.
 //! 2. It takes the core's effects (`take_core_effects`).
 //! 3. It adds the core's log write to the shard's batch of writes.
-//! 4. It handles the other effects (`dispatch_effects`).
+//! 4. It handles the other effects (`dispatch_effects`). Committed entries go to the **apply stage**, which runs the state machine.
+//! 5. It frees unused memory, and schedules the replica's later work.
 
 use super::Replica;
 use crate::error::ReadError;
@@ -25,7 +24,7 @@ impl<P, R> Replica<P, R> {
     /// Takes the core's effects at the end of the turn, and distributes them:
     /// - `writes` gets the log writes.
     /// - `batch` gets the work that must wait until those writes are durable.
-    /// - `turn` gets all other effects.
+    /// - `turn`, the state that the shard shares with all its replicas, gets all other effects.
     pub(in crate::shard) fn collect_effects(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -37,7 +36,7 @@ impl<P, R> Replica<P, R> {
         self.load.add(turn.ticks, 1); // measures the group's load, for balancing between shards
         self.release_held_proposals(turn); // proposals may have been delayed, so that this group does not slow down the others
         self.start_reads(turn);
-        self.rejoin_if_rolled_back(turn); // acts only if the disk was replaced by an older copy
+        self.rejoin_if_rolled_back(turn); // if the disk was replaced by an older copy, the replica leaves its group and joins again
         let mut effects = self.take_core_effects(turn);
         #[cfg(feature = "scenarios")]
         turn.observe(|observer| observer.on_effects(&self.raft, &effects));
@@ -68,7 +67,8 @@ impl<P, R> Replica<P, R> {
             "the next replica gets none of these effects"
         );
         turn.spare_effects = Some(effects);
-        // A replica that cannot apply entries must still put committed configuration changes into effect.
+        // A configuration change normally takes effect when it is applied. A replica whose state machine cannot apply entries must
+        // still put the committed changes into effect.
         self.reconfigure_without_state(turn);
         // `transitions` holds the state of a membership change, a repair or a move to another shard. Freeing it keeps the replica small.
         self.transitions
@@ -87,8 +87,10 @@ impl<P, R> Replica<P, R> {
         turn.uncommitted_bytes += uncommitted;
         turn.uncommitted_bytes -= std::mem::replace(&mut self.uncommitted_bytes, uncommitted);
         let is_moving = self.is_moving(); // a replica applies no entries while it moves to another shard
-        // The core does no I/O, so it gets stored entries and snapshots through `source`. `fetches` are the reads from the disk.
-        // `rewrites` counts the log's truncations and installed snapshots, which make the result of an earlier read stale.
+        // The core does no I/O, so it gets stored entries and snapshots through `source`:
+        // - `fetches` holds the requests to read entries from the disk, and their results.
+        // - `rewrites` counts the log's truncations and installed snapshots. Each of them makes the results of earlier fetches stale.
+        // - `needs_payloads` is false for a witness, which votes but stores no data.
         let mut source = ReplicaSource {
             group: self.group,
             rewrites: self.raft.log().rewrites(),
@@ -96,8 +98,8 @@ impl<P, R> Replica<P, R> {
             snapshots: &mut self.snapshots,
             needs_payloads: !self.is_witness,
         };
-        // The log may conflict with a peer's, for example after the group was bootstrapped twice. Such a replica may be deleted only if
-        // its log holds no client data, so this call searches the log. It does nothing if there is no conflict.
+        // This call acts only in a *conflict*: the log has diverged from a peer's, for example because the group was bootstrapped twice.
+        // A replica in a conflict may be deleted only if its log holds no client data.
         self.raft
             .search_for_client_data(&mut source, &turn.has_no_client_data);
         let has_capacity = turn.apply_budget.has_capacity();
@@ -140,16 +142,18 @@ impl<P, R> Replica<P, R> {
         if let Some(membership) = effects.left.take() {
             self.on_removed_from_group(turn, *membership);
         }
-        // The next three calls do nothing for a healthy member. An *export* saves a replica's data to a file before that data is deleted
-        // or overwritten, because the group may lack some of it.
-        self.advance_rejoin(turn); // acts after the disk was wiped or rolled back, so that the replica joins its group again
-        self.handle_conflict_or_waiting_leave(turn); // acts if the log conflicts with a peer's, or a `Leave` call waits for an export
-        self.maybe_export_unverified_replica(turn); // acts if the replica is too far behind to verify its log against the group's
+        // A replica whose disk was wiped or replaced by an older copy must join its group again.
+        self.advance_rejoin(turn);
+        // A replica stops serving if its log has diverged from a peer's. The call also handles a request to leave the group that waits
+        // for an *export*: a backup of the replica's data, which is written if the group may lack some of that data.
+        self.handle_conflict_or_waiting_leave(turn);
+        // An export is also needed if the replica is too far behind to check that its log has not diverged from the group's.
+        self.maybe_export_unverified_replica(turn);
         self.respond_to_join_callers(turn, effects.join_refused.take());
         if let Some(index) = effects.unreadable.take() {
             self.on_unreadable(turn, index);
         }
-        self.maybe_serve_again(turn);
+        self.maybe_serve_again(turn); // a replica that has stopped serving clients resumes once it is repaired
         self.maybe_save(turn); // saves a snapshot, for example because a peer needs one
     }
 
@@ -171,9 +175,8 @@ impl<P, R> Replica<P, R> {
     /// Handles the group's removal of this replica. `membership` is the membership after that removal.
     fn on_removed_from_group(&mut self, turn: &mut Turn<P, R>, membership: Membership) {
         if turn.supervision.has_control_plane() && self.raft.is_excluded_by_recovery() {
-            // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. An outcast stops, and
-            // stays until the control plane (the layer that manages the node's groups) has saved its data to a file. Without a control
-            // plane, the next branch handles an outcast like any other removed replica.
+            // The replica is an *outcast*: after a loss of quorum, an operator has continued the group without it. It stops, and stays
+            // until the control plane has exported its data. The control plane is an optional layer that manages the node's groups.
             self.stop_as_outcast(turn);
         } else {
             self.delete_or_keep_for_export(turn, membership);

@@ -1,7 +1,14 @@
 //! The election of a quorum recovery, in which an operator shrinks a group that has lost its quorum to the remaining members, the
 //! **survivors**.
 //!
-//! A pre-vote and a vote must both be unanimous. The replica gives up when a survivor refuses its vote, or does not respond.
+//! The election runs on the replica that the operator has chosen:
+//!
+//! 1. The replica asks all survivors for a pre-vote (`on_recover`).
+//! 2. When all have granted it, the replica raises its term by `TERM_LEAP`, and asks for their votes (`enter_recovery_term`). The leap
+//!    is so large that no lost member can have reached the new term.
+//! 3. When all have voted for it, the replica leads (`count_survivor_vote`).
+//!
+//! The replica gives up when a survivor refuses, or does not respond within `SURVIVOR_TIMEOUTS` election timeouts.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +22,8 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Begins a recovery with these survivors, unless [`Group::check_recovery`] refuses it.
     ///
-    /// The caller must already have checked that the replica's membership and last entry (`RecoveryBasis`) are those that the operator
-    /// has seen. This method repeats only the other checks.
+    /// The operator's request is based on the replica's membership and last entry, the *basis*. The caller must already have checked
+    /// that the basis is unchanged. This method passes the current basis, and so repeats only the other checks.
     pub(in crate::raft) fn on_recover(&mut self, survivors: BTreeSet<NodeId>) {
         if let Err(reason) = self.check_recovery(&survivors, self.recovery_basis()) {
             tracing::error!(group = %self.id, %reason, "no recovery");
@@ -69,7 +76,8 @@ impl Group {
     /// This replica's own vote is counted later, when it is durable.
     ///
     /// Each recovery adds `TERM_LEAP` to the term, so a term shows the number of recoveries. When two diverged copies of a group meet,
-    /// only the copy with more recoveries continues. A failed recovery must therefore not raise the term. Without the pre-vote:
+    /// only the copy with more recoveries continues. A failed recovery must therefore not raise the term. The pre-vote ensures
+    /// that. Without it:
     ///
     /// 1. A recovery on replica A fails, but A keeps the high term.
     /// 2. A second recovery, on replica B, succeeds and excludes A.

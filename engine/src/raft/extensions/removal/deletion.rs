@@ -12,13 +12,13 @@
 //! members have durably applied the removal, and can continue alone. They have all entries that were committed before it, so no
 //! data is lost.
 //!
-//! Three other kinds of removal may lose data:
+//! That is an *ordinary* removal. Three other kinds of removal may lose data:
 //!
 //! - In a **quorum recovery**, an operator forces a minority of the group to continue alone. Each recovery raises the term by a large,
 //!   fixed amount, so `recovery_count` can derive the number of past recoveries from a term.
 //! - A **quarantined** replica may have lost votes or entries, and asks for its own removal.
-//! - A node whose disk was replaced has a new **incarnation**, the random id of its data directory. The membership still records the
-//!   old one, and the node's replica leaves in order to join again. `report_of_other_incarnation` is `Some` once a notice shows that.
+//! - A node whose disk was replaced has a new **incarnation**, the random id of its data directory. Its replica leaves in order to join
+//!   again, once a notice shows that the group has recorded the old incarnation (`report_of_other_incarnation`).
 
 use super::{PeerLog, RemovalNotices};
 use crate::raft::extensions::recovery::recovery_count;
@@ -29,7 +29,7 @@ impl Group {
     /// Whether a [quorum recovery](crate::raft::extensions::recovery) took place between the term of this replica's last entry and the
     /// term of the removal notices. The senders of the notices may then lack some of this replica's entries.
     ///
-    /// The result is always false for a quarantined replica, and for a new one that waits for its first snapshot (`is_joining`).
+    /// The result is false for a quarantined replica, and for a *joining* one, which is new and waits for its first snapshot.
     pub(crate) fn is_excluded_by_recovery(&self) -> bool {
         let spans_recovery = |notices: &RemovalNotices| {
             recovery_count(notices.term) != recovery_count(self.log.last_term())
@@ -56,8 +56,8 @@ impl Group {
         let is_log_empty = self.log.last() == Index::ZERO;
         let has_lost_term = self.log.last_term() > self.term(); // An intact replica has no entry from a later term than its own.
         if is_log_empty || has_lost_term {
-            // The log is empty or damaged, so only the state machine of a quarantined replica may still have data. That data is at
-            // risk if a quorum recovery took place between the replica's term and that of the notices.
+            // The log is empty or the stored term is damaged. A quarantined replica may still have data in its state machine. The group
+            // may lack that data if a quorum recovery took place between the replica's current term and the term of the notices.
             let has_term_to_compare = self.term() > Term::ZERO;
             return self.is_quarantined()
                 && has_term_to_compare
