@@ -23,9 +23,10 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                // `applied_conf_index` is the index of the last applied ("followed") configuration change. It is normally at most the
-                // commit index. Two kinds of replica can have a membership that is newer than their log, so `membership.index` is allowed
-                // too: a *joining* one, which awaits its first snapshot, and a *quarantined* one, whose disk may have lost records.
+                // `applied_conf_index` is the index of the last applied configuration change, which the message calls "followed". It may
+                // exceed the commit index only on a replica whose membership is newer than its log. That happens in two cases:
+                // - The replica is *joining*: it awaits its first snapshot.
+                // - The replica is *quarantined*: its disk may have lost records.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
                 "no change counts as followed before it is committed",
             ),
@@ -66,8 +67,8 @@ impl Group {
                 "a leader's log ends in its term",
             ),
             (
-                // A replica does not count as a member while it is joining. It does not count either if the group has recorded
-                // another data directory (incarnation) for its node, as happens after a disk is wiped.
+                // A member is *counted* unless it is joining, or the group has recorded another id (incarnation) for its node's data
+                // directory. The id changes when a disk is wiped.
                 !is_candidate_or_leader
                     || (!self.is_joining() && self.report_of_other_incarnation().is_none()),
                 "only a counted member campaigns",

@@ -83,8 +83,8 @@ pub struct Membership {
     /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
     /// commands. It is unrelated to the version of the membership's own encoding.
     ///
-    /// `Formats` also holds two private fields that are unrelated to formats. They are there because a new field in `Membership`
-    /// would break its released API. Replicas compare the two fields to detect that a group id was used for two separate groups:
+    /// `Formats` also holds two unrelated private fields, because a new field in `Membership` would break the released API. With these
+    /// two fields, replicas detect that one group id was used for two separate groups:
     ///
     /// - `founders` has digests (hashes) of the group's initial members.
     /// - `history_summary` describes a replica's log.

@@ -54,7 +54,7 @@ pub fn joint_index(
 /// Returns the highest index that is safe to commit while a pending change removes voters. `stays` is true for the voters that
 /// remain after that change.
 ///
-/// Every majority of `voters` includes a remaining voter that holds the returned index. The remaining voters can therefore block the
+/// An index is safe if every majority of `voters` includes a remaining voter that holds it. The remaining voters can then block the
 /// election of a candidate that lacks a committed entry. The result is zero if too few voters remain for that.
 ///
 /// For example, voters A, B and C hold 9, 7 and 9, and C leaves. B and C are a majority, in which only B remains. B holds 7, so the

@@ -37,8 +37,8 @@ impl Group {
                 if previous_transferee == Some(to) {
                     return; // this transfer is already in progress
                 }
-                // `preferred_transferee` marks a transfer that the transferee itself has requested. If this transfer is one, the caller
-                // (`on_leadership_request`) sets the field afterwards.
+                // `preferred_transferee` is set only for a transfer that the transferee itself has requested. In that case,
+                // `on_leadership_request` sets it after this call.
                 leader.preferred_transferee = None;
                 self.election.elapsed = 0; // on a leader, this counter also times the transfer
                 if peer.matched == last {

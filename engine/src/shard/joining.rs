@@ -11,9 +11,12 @@
 //!
 //! This file handles joins, and the module `leave` handles leaves and cancellations.
 //!
-//! A replica may become unusable to its group, for example because it has lost data. The node then **rejoins**: it deletes that replica,
-//! and joins with a new one. The rejoin is **pending** until the old replica is deleted (`pending_rejoin`). After a disk has lost its
-//! data, the node rejoins **automatically**, without a caller. The core's `rejoins_as` then holds the role and address to ask for.
+//! A join can coincide with a **rejoin**, in which the node deletes a replica that the group cannot trust, and joins with a new one.
+//! This file meets rejoins in two places:
+//!
+//! - A rejoin is **pending** while it waits for the old replica's deletion (`pending_rejoin`). A join's caller then waits with it.
+//! - A rejoin after a wiped or rolled-back disk is called **automatic** (`shard/rejoining.rs`). It continues even if no caller waits.
+//!   `raft.rejoins_as()` returns the role and address that it requests, and `None` at all other times.
 
 mod leave;
 mod pending_rejoin;
@@ -43,8 +46,8 @@ impl<P, R> Replica<P, R> {
         let Some(transitions) = &mut self.transitions else {
             return;
         };
-        // Several callers may wait, but the core sends only the last one's request. `granted_role` is `Some` once that request has
-        // succeeded. The callers that want another role are then refused.
+        // Each caller waits for a `desired_member`: a role and an address. The core asks the leader only for the last caller's pair.
+        // `granted_role` is `Some` once the leader has granted that pair. The callers that want another role are then refused.
         let last_request = transitions
             .join_callers
             .last()
@@ -160,7 +163,7 @@ impl<P, R> Shard<P, R> {
 
     /// Creates a replica that waits for the group's state. `rejoins_as` is the role and address to store for an automatic rejoin.
     ///
-    /// If this node had an earlier replica of the group, `left_groups` has kept these values, and the new replica inherits them:
+    /// If this node had an earlier replica of the group, the new replica inherits these values from `left_groups`:
     /// - The term and the vote.
     /// - The index of the membership that removed the earlier replica, so that no older membership can remove the new one.
     pub(super) fn create_joining(
@@ -172,7 +175,7 @@ impl<P, R> Shard<P, R> {
     ) {
         let (hard_state, last_membership) = self.left_groups.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
-        // A membership from a peer may carry a summary of that peer's log. It would be wrong for the new replica's log.
+        // A membership from a peer may carry a summary of that peer's log, which the new replica must not take for its own.
         membership.drop_history_summary();
         // The description is the replica's metadata, which the log stores.
         let description = Description {

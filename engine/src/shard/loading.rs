@@ -26,7 +26,7 @@ pub struct Loaded {
     /// The index of the snapshot from which this startup has restored the state machine, if any.
     pub recovered: Option<Index>,
     /// Whether the membership in `description` comes from a snapshot, and is newer than the one in the log. The shard must then write
-    /// it to the log. Without that write:
+    /// it to the log, or the membership could be lost:
     /// 1. The state machine is past the membership change, so that change is never applied again.
     /// 2. The snapshot is deleted.
     /// 3. The next startup loads the older membership, and keeps it forever.
@@ -42,9 +42,9 @@ impl<P, R> Shard<P, R> {
         }
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
-            // A replica whose disk may have lost votes or entries is *quarantined*. It must *rejoin*: leave its group, and join again.
-            // For such a replica, `desired_after_quarantine` returns its former role and address, which the core then requests.
-            // If `rejoins_as` is set, a rejoin was in progress before the restart, and `insert` has already resumed it.
+            // A replica whose disk may have lost votes or entries is *quarantined*, and must *rejoin*: leave its group, and join again.
+            // This starts the rejoin, with the replica's former role and address (`desired_after_quarantine`). If `rejoins_as` is set,
+            // the rejoin began before the restart, and `insert` has already resumed it.
             if let Some(desired_membership) = replica.desired_after_quarantine()
                 && replica.raft.rejoins_as().is_none()
             {

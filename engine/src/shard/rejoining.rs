@@ -5,8 +5,8 @@
 //! **uncounted**: it does not count towards a quorum. A rejoin makes it count again:
 //!
 //! 1. A peer reports a membership that has this node's former incarnation. The replica stops serving clients (`advance_rejoin`).
-//! 2. The replica chooses the role and address with which it will return, its `desired_member` (`on_uncounted`). By default, it keeps
-//!    those that the group has recorded.
+//! 2. The replica chooses the role and address with which it will return (`on_uncounted`). The code calls this pair `desired_member`.
+//!    By default, it is the pair that the group has recorded.
 //! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
 //! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A future voter with data starts as a learner.
 //! 5. The rejoin ends when the replica has its desired role and address (`end_rejoin`). The replica then serves again.
@@ -16,8 +16,8 @@
 //!
 //! The code uses these names:
 //!
-//! - `raft` is the replica's Raft logic, its **core**. The core sends the join requests.
-//! - `raft.rejoins_as()` is the `desired_member` during a rejoin, and `None` otherwise.
+//! - `raft` is the **core**: the replica's Raft logic, which sends the join requests. Its `rejoins_as()` returns the `desired_member`
+//!   during a rejoin, and `None` otherwise.
 //! - `turn` is the state that all replicas of one **shard** (event loop) share.
 //! - `transitions()` holds the application's `Join` and `Leave` calls that wait for a response.
 
@@ -50,7 +50,7 @@ impl<P, R> Replica<P, R> {
         self.raft.rejoins_as().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
 
-    /// Returns the reason (`Withdrawal`) why the replica serves no clients during its rejoin.
+    /// Returns the reason why the replica serves no clients during its rejoin.
     pub(super) fn withdrawal_during_rejoin(&self) -> Withdrawal {
         if self.raft.is_quarantined() {
             Withdrawal::RolledBack
@@ -73,12 +73,14 @@ impl<P, R> Replica<P, R> {
 
     /// Makes the replica stop serving, and ask to join with the role and address in `desired_member`.
     ///
-    /// The function starts a rejoin after the disk was rolled back. It also resumes a rejoin when a replica is created or loaded, if the
-    /// log has a stored `desired_member`. Without that stored value, a node that restarts as a learner would never be promoted, and the
-    /// group would lack a voter.
+    /// The call has two uses:
     ///
-    /// The stored value may be left over from a completed rejoin, because only the next membership change erases it. The replica then
-    /// has its desired role and address already, and the call does nothing.
+    /// - It starts a rejoin after the disk was rolled back.
+    /// - It resumes a rejoin when a replica is created or loaded, with the `desired_member` that the log has stored. A node that
+    ///   restarts as a learner would otherwise never be promoted, and the group would lack a voter.
+    ///
+    /// The call does nothing if the replica already has this role and address. That happens after a completed rejoin, because the log
+    /// keeps the `desired_member` until the next membership change.
     pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.is_member_as(&desired_member) {
             return;
@@ -96,9 +98,9 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the leader's side of a rejoin: passes a peer's request to join to the core.
     ///
-    /// A leader does not replace a peer's incarnation at the first request. The peer must repeat the request after a delay, in which
-    /// it checks that no other process runs with its node id. One such check covers all groups. The delay is therefore skipped if
-    /// another group on this shard has already accepted the new incarnation.
+    /// A leader replaces a peer's incarnation only if the peer repeats its request after a delay. During that delay, the peer checks
+    /// that no other process runs with its node id. One such check covers all groups, so the delay is skipped if another group on
+    /// this shard has already accepted the new incarnation.
     pub(super) fn on_join_request(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -114,7 +116,7 @@ impl<P, R> Replica<P, R> {
             .extend(self.raft.pending_rejoin_incarnation());
     }
 
-    /// Asks to join with the role and address in `desired_member`. During a rejoin, they replace the ones that were chosen before.
+    /// Asks to join with the role and address in `desired_member`. A rejoin in progress adopts this role and address.
     pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
         if self.raft.rejoins_as().is_some() {
             self.raft.set_rejoins_as(Some(desired_member.clone()));
@@ -125,7 +127,7 @@ impl<P, R> Replica<P, R> {
     /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
         if self.phase() == Phase::Exporting {
-            return; // the replica may hold the last copy of a write, so its data must be exported (saved to a file) first
+            return; // the replica may hold the last copy of a write, so the rejoin waits until its data is saved to a file
         }
         if let Some(reported_membership) = self.raft.report_of_other_incarnation().cloned() {
             self.on_uncounted(turn, reported_membership);
@@ -139,8 +141,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Stops serving, because a peer's membership records another incarnation of this node. If the rejoin may start, the replica is
-    /// deleted, and an empty one then takes its place and asks to join (`removal.rs`).
+    /// Runs steps 1 and 2 of the rejoin, and starts step 3 (`removal.rs`). `reported_membership` is a peer's membership, which records
+    /// another incarnation of this node. With `RejoinPolicy::Manual`, the replica only stops serving.
     fn on_uncounted(&mut self, turn: &mut Turn<P, R>, reported_membership: Membership) {
         let is_still_serving = self.failure().is_none();
         if is_still_serving {
@@ -151,9 +153,10 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` chooses the desired role and address. The application can override both in a `Join` call, or the address in a
-        // `Bootstrap` call. The result is `None` while the deletion is unsafe: a replica that may have data is deleted only after a
-        // quorum has confirmed that it is uncounted.
+        // `rejoin_member` chooses the desired role and address, or returns `None` while a deletion is unsafe. A replica that may have
+        // data is deleted only after a quorum has confirmed that it is uncounted.
+        //
+        // The application can override the choice: a `Join` call sets the role and the address, and a `Bootstrap` call the address.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(desired_member) = self.raft.rejoin_member()
         {
@@ -201,11 +204,11 @@ impl<P, R> Shard<P, R> {
     /// Returns `None` for any other message.
     ///
     /// The former incarnation may still be running in another process, a *twin*, which a rejoin must not replace. The transport
-    /// therefore uses the two values to check for a twin before the request is sent (`transport/src/twin.rs`):
+    /// therefore checks for a twin before it sends the request (`transport/src/twin.rs`):
     ///
-    /// - `address` is the one that the group has recorded for this node. The request is dropped if a twin responds there.
-    /// - `has_join_caller` is whether the application waits in a `Join` call. If a twin has responded earlier but is silent now, it may
-    ///   just be restarting. The request is then sent only if this flag is true.
+    /// - It contacts `address`, which the group has recorded for this node. If a twin responds there, the request is dropped.
+    /// - A twin that has responded earlier and then gone silent may just be restarting. The request is then sent only if the
+    ///   application waits in a `Join` call (`has_join_caller`).
     pub(crate) fn address_to_check_for_twin(
         &self,
         envelope: &Envelope,

@@ -27,8 +27,8 @@ impl<P, R> Replica<P, R> {
     /// Fails the proposals, membership changes and reads that arrived no later than `cutoff_tick`.
     fn expire_requests(&mut self, turn: &mut Turn<P, R>, cutoff_tick: u64) {
         self.fail_proposals(turn, cutoff_tick);
-        // `transitions` holds the replica's unfinished operations. A membership change waits there in `proposed_changes` until the leader
-        // has appended it, and then in `appended_changes`, from which `take_changes` takes it.
+        // `transitions` holds the replica's unfinished operations. The loop expires the membership changes that the leader has not
+        // appended yet (`proposed_changes`). `take_changes` then takes the expired ones among those that the leader has appended.
         while let Some(transitions) = &mut self.transitions
             && let Some(entry) = (transitions.proposed_changes.first_entry())
                 .filter(|entry| entry.get().requested_at <= cutoff_tick)

@@ -19,8 +19,8 @@
 //! - `sending` follows the transfers of snapshots to peers.
 //! - `receiving` installs a leader's snapshot.
 //!
-//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it. A
-//! [`Shard`] is the event loop that runs many replicas, and its `turn` collects their output.
+//! The **apply stage** is the worker that runs the state machine, and `log.applying()` is the last index that was submitted to it.
+//! A [`Shard`] is the event loop that runs many replicas, and its `turn` collects their output.
 
 mod compaction;
 mod policy;
@@ -54,13 +54,13 @@ pub(super) struct Snapshots {
     paused_until: u64,
     /// The bytes submitted to the apply stage since the last save.
     bytes_since_save: u64,
-    /// The index below which the most recently started flush deletes the snapshot files.
+    /// A flush also deletes old snapshot files. The most recently started flush keeps those with this index or a higher one.
     keep_files_from: Index,
     /// The lowest index that a snapshot must cover to be useful to a waiting peer. Zero if no peer waits.
     min_index_for_peer: Index,
     /// Set while a compaction that `Host::shorten_log` has requested is pending. Holds the number of applied entries to keep.
     requested_log_length: Option<u64>,
-    /// Whether the last save was a flush, successful or not. `maybe_save` uses it to alternate flushes and snapshots for peers.
+    /// Whether the last save was a flush, successful or not. If a flush and a snapshot for a peer are both due, they take turns.
     was_last_save_flush: bool,
     /// Whether the state machine is restoring a snapshot.
     is_restoring: bool,
@@ -132,13 +132,13 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.paused_until = turn.ticks + pause;
                 self.mark_dirty(turn); // an idle replica gets no ticks, so it must wake for the pause to end
             }
-            // No file was written, for example because the state could not be saved when a thread became free for the snapshot.
+            // The snapshot was skipped, because it could not start yet or had become unnecessary. This is no failure, so no pause follows.
             SnapshotDone::Postponed => self.snapshots.is_save_running = false,
             SnapshotDone::Saved { snapshot, removed } => {
                 self.snapshots.is_save_running = false;
                 let index = snapshot.index;
                 if self.snapshots.min_index_for_peer <= index {
-                    self.snapshots.min_index_for_peer = Index::ZERO; // the need is met; if the file is deleted, the peer asks again
+                    self.snapshots.min_index_for_peer = Index::ZERO; // if this file is deleted, the waiting peer asks again
                 }
                 self.record_snapshot(snapshot);
                 self.raft.on_snapshot_saved();
@@ -155,8 +155,9 @@ impl<P, R> Replica<P, R> {
                 self.retention
                     .on_files_deleted(self.snapshots.keep_files_from);
                 turn.emit_snapshots_deleted(group, &removed);
-                // `delete_restored_files` uses a flush task with index zero just to delete files. That task flushes nothing, so it allows
-                // no compaction. A real flush has index zero only if no entry was ever submitted.
+                // Index zero has two meanings:
+                // - No entry was ever submitted to the apply stage. This counts as a flush.
+                // - The task has only deleted files (`delete_restored_files`). It has flushed nothing, so it allows no compaction.
                 let has_flushed = index > Index::ZERO || self.raft.log().applying() == Index::ZERO;
                 if has_flushed {
                     self.compact_after_save(turn, index);
@@ -165,7 +166,8 @@ impl<P, R> Replica<P, R> {
             // The save has found the state corrupt.
             SnapshotDone::Unsound(error) => {
                 self.snapshots.is_save_running = false;
-                // The apply stage reports the failure after the group's pending tasks, so that none runs on the repaired state.
+                // The failure leads to a repair of the state. `Stop` reports it only after the group's pending tasks in the apply stage,
+                // so that none of them runs on the repaired state.
                 turn.out.apply.push(ApplyTask::Stop(group, error));
             }
             // The state machine has failed to restore the snapshot, whose file may be intact.
@@ -183,7 +185,7 @@ impl<P, R> Replica<P, R> {
                 turn.emit_snapshots_deleted(group, &removed);
                 self.step(turn, Input::Applied(index));
                 self.announce_ready(turn);
-                self.compact_unreadable(turn);
+                self.compact_unreadable(turn); // discards unreadable log entries, if the snapshot covers them
                 self.serve_reads(turn, index);
                 self.finish_restore(turn);
             }

@@ -50,12 +50,8 @@ impl SpaceClaims {
 
     /// Claims space for a snapshot that this node writes.
     ///
-    /// With a store, a loan is obtained in two steps:
-    ///
-    /// 1. `grant_loan` reserves the space, and records the loan as the group's *pending* loan.
-    /// 2. `take_granted_loan` returns the pending loan, and clears that record.
-    ///
-    /// The engine usually does step 1 before it starts the snapshot. If it has not, this method does both steps.
+    /// With a store, the engine usually reserves the space before it starts the snapshot (`grant_loan`). The account records that loan
+    /// as *pending* until this method takes it (`take_granted_loan`). If no loan is pending, this method reserves the space itself.
     pub fn claim_own(&self, group: GroupId) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
             // The file's size is not known in advance, so no bytes are reserved and the claim cannot be refused.
@@ -68,7 +64,7 @@ impl SpaceClaims {
         self.account.measure(); // `grant_loan` relies on the last measurement
         // `Transfer` is the purpose of any file that a peer or an operator needs temporarily.
         let loan = (self.account).grant_loan(group, Purpose::Transfer, state_bytes(group))?;
-        // Step 2 only clears the record here. The group's next file would otherwise get the same loan.
+        // `grant_loan` has also recorded the loan as pending. That record is cleared, or the group's next file would get the same loan.
         self.account.take_granted_loan(group);
         Ok(loan)
     }
@@ -77,15 +73,15 @@ impl SpaceClaims {
     /// priority may use more of a nearly full disk.
     pub fn claim_received(&self, group: GroupId, bytes: u64) -> Result<Arc<Claim>, NoRoom> {
         let Some(state_bytes) = &self.state_bytes else {
-            // The file must leave the reserve free. `Entries`, the priority of ordinary log entries, has exactly that limit.
+            // The file must leave the whole reserve free. `Entries`, the priority of ordinary log entries, has exactly that limit.
             return self.account.claim(Priority::Entries, bytes).map(Arc::new);
         };
-        // The file is temporary, but the store grows permanently by `growth_bytes` when it installs the file. The priority applies only
-        // to that growth.
+        // The claim covers the file, which is temporary, and `growth_bytes`, by which the store grows permanently when it installs the
+        // file. The priority limits only that growth.
         let priority = if self.account.is_needed_by(group) {
-            Priority::Freeing // may use most of the reserve, because the group cannot commit without this node
+            Priority::Freeing // the group cannot commit without this node, so the growth may use most of the reserve
         } else {
-            Priority::Puts // the same limit as for clients' writes
+            Priority::Puts // the growth must leave as much space free as a client's write
         };
         let growth_bytes = bytes.saturating_sub(state_bytes(group));
         let claim = self.account.receive(group, bytes, growth_bytes, priority);

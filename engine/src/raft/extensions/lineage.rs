@@ -6,8 +6,8 @@
 //! - The group is bootstrapped a second time, on empty disks. A bootstrap is called a **founding** here.
 //! - A majority is restored from earlier copies of its disks, and accepts new writes. Its log then *diverges* from the original.
 //!
-//! Random numbers reveal both mistakes. Each leader draws a random number. A term's **mark** consists of that number and the index of
-//! the term's first entry. The random number of the leader that wrote entry 1 identifies the founding.
+//! Random numbers reveal both mistakes. Each leader draws one for its term. The term's **mark** consists of that number and the index
+//! of the term's first entry. The random number of the leader that wrote entry 1 identifies the founding.
 //!
 //! A replica keeps the marks of the founding and of the latest terms. This list is its **lineage**, which it sends to its peers in
 //! a [`HistorySummary`] ([`super::history`]). Two different marks for one term prove that the histories differ. The diagram shows
@@ -82,8 +82,8 @@ impl Lineage {
     /// A mark is kept in two cases:
     ///
     /// - The log has the mark's first entry.
-    /// - The lineage has a mark for the term of the last committed entry, and the mark in question has that term or an earlier one. This
-    ///   case covers compacted entries.
+    /// - The mark's term is at most that of the last committed entry. This case covers compacted entries. It applies only if the
+    ///   lineage has a mark for the term of that committed entry.
     pub(in crate::raft) fn limited_to_log(&self, log: &RaftLog) -> Self {
         let commit_mark = log.term(log.commit()).and_then(|term| self.mark_of(term));
         let is_in_log = |mark: &&Mark| {
@@ -103,7 +103,7 @@ impl Lineage {
     /// - Normally, it drops the oldest mark that is not pinned (`pinned_mark_count`).
     /// - If the newer half of the marks describes uncommitted entries, it drops the newest mark.
     ///
-    /// Without the second rule:
+    /// The second rule prevents this sequence:
     ///
     /// 1. Replicas A and B have different histories, which their older marks prove.
     /// 2. A wins many elections, but commits nothing. The marks of these terms displace A's older marks.
@@ -147,7 +147,7 @@ impl Lineage {
     }
 
     /// Returns the number of *pinned* marks, which are never dropped: 0 or 1. If the founding is unknown, the oldest mark is pinned,
-    /// because that mark then identifies the history. If it could be dropped:
+    /// because that mark then identifies the history. Pinning prevents this sequence:
     ///
     /// 1. A replica is absent while its group replaces all members.
     /// 2. Further leaders displace the marks that the replica knows.

@@ -26,8 +26,7 @@ use crate::types::{NodeId, Term};
 impl Group {
     /// Whether this replica should request the leadership.
     ///
-    /// An `election_priority` of 0 is the highest. A greater value says that other replicas should lead instead, and delays this
-    /// replica's campaigns.
+    /// Only a replica with the highest `election_priority`, which is 0, does so. A greater value means that other replicas should lead.
     pub(crate) fn should_request_leadership(&self) -> bool {
         self.leader != Some(self.node)
             && self.is_preferred(self.node)
@@ -96,8 +95,8 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // The leader samples its last log index every `WITNESS_DELAY_TICKS`, and keeps two samples in `recent_last_indexes`. The
-        // constant is named after another use of those samples.
+        // `recent_last_indexes` holds the two latest samples of the log's last index. A sample is taken every `WITNESS_DELAY_TICKS`, an
+        // interval whose name is unrelated to placement.
         let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         // Under constant writes, a peer may never get near the commit index. It therefore also counts as caught up if it holds

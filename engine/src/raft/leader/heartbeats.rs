@@ -52,7 +52,8 @@ impl Group {
         };
         peer.on_response(leader.ticks); // marks the peer as active
         peer.on_heartbeat_response(last);
-        // A voter that responds while the round is still open is among the fastest. The leader may delay its messages to a slower one.
+        // A voter that responds before the oldest open round has its quorum is among the fastest. The leader remembers that voter,
+        // because messages to slower ones may be delayed (`extensions/spare_follower.rs`).
         if leader.reads.counts_for_oldest_round(read_round) && self.configuration.votes(from) {
             leader.fastest_voter = Some(from);
         }

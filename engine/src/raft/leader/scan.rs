@@ -12,22 +12,21 @@ impl Group {
     ///
     /// - The replica leads. It accepts no proposal and commits nothing until the scan is complete.
     /// - A peer reports that the group has removed the replica. The report counts only if that peer has applied the last change in
-    ///   this replica's log.
-    /// - The replica cannot apply entries, but may have to lead because no other member wins an election
-    ///   ([`refill`](crate::raft::extensions::refill)).
+    ///   this replica's log, so the replica must find that change.
+    /// - The replica cannot apply entries, and so would never find the changes. It may still have to lead, if no other member wins an
+    ///   election ([`refill`](crate::raft::extensions::refill)).
     /// - The log may hold an uncommitted change. The replica must inspect that change before it acknowledges entries, because the
     ///   change could remove the last voter that has the state machine's data.
-    /// - The replica may have to tell a new member the commit index, in place of the leader. That index is the new member's *barrier*:
-    ///   its own log is empty, so it votes only for candidates that have reached the barrier
-    ///   ([`barrier`](crate::raft::extensions::barrier)).
+    /// - The replica may have to issue a [*barrier*](crate::raft::extensions::barrier) in place of the leader. A barrier is a committed
+    ///   index that a new member needs before it may vote. Whether the replica may issue one depends on the pending changes.
     pub(in crate::raft) fn scan_for_conf_changes(&mut self, source: &mut dyn Source) {
         if !self.log.has_unscanned_entries() {
             return;
         }
         let is_leader = matches!(self.role, Role::Leader(_));
-        // The leader normally issues a barrier, after a quorum without the new member has confirmed the commit index. That may be
-        // impossible if the group has no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every
-        // quorum then issues the barrier. Such a voter has all committed entries, so it needs no confirmation.
+        // The leader normally issues barriers, after a quorum has confirmed its commit index. That may be impossible if the group has
+        // no leader, or if the leader is *demoted* (is no longer a voter). A voter that belongs to every quorum then issues them. Such
+        // a voter has all committed entries, so it needs no confirmation.
         let has_demoted_leader = self.leader.is_some_and(|id| !self.configuration.votes(id));
         let may_issue_barrier = (self.is_leaderless_voter() || has_demoted_leader)
             && self.configuration.is_in_every_quorum(self.node);

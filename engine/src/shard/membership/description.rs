@@ -45,8 +45,8 @@ impl<P, R> Replica<P, R> {
         turn.descriptions.insert(self.group, description);
     }
 
-    /// Handles the completion of a description write. The entries from a membership change on are held back from the state machine
-    /// until the new membership is durable, so they may be released here.
+    /// Handles the completion of a description write. A membership change and all later entries reach the state machine only after the
+    /// new membership is durable. This call releases those entries, unless they still wait for another change or write.
     pub(in crate::shard) fn on_description_durable(&mut self, turn: &mut Turn<P, R>) {
         self.transitions().pending_description_writes -= 1;
         self.release_held_apply_tasks(turn);

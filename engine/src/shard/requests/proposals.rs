@@ -78,7 +78,7 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
-        // The two `Busy` variants are unrelated. `Room::Busy` is a slow log, which is no reason to refuse. `Refusal::Busy` reports
+        // `Room::Busy` means that the log is slow, which is no reason to refuse. The unrelated `Refusal::Busy` means that the shard has
         // too many uncommitted bytes.
         let reason = match turn.log_space_for(self.group) {
             Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
@@ -115,9 +115,10 @@ impl<P, R> Replica<P, R> {
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
-                    // The caller normally waits until the entry is applied. `completed` is a change whose caller stops waiting at once:
-                    // - An earlier change at the same index, which `appended` has replaced.
-                    // - `appended` itself, if the leader's decision has arrived after the replica began to apply the entry.
+                    // The change's caller normally waits until the entry is applied. `completed` is a change whose caller must get its
+                    // response at once instead. It is one of these:
+                    // - An earlier change that was waiting at the same index, and that `appended` has replaced.
+                    // - `appended` itself, if the replica has already begun to apply the entry.
                     let completed = self.record_appended_change(index, appended);
                     turn.out
                         .answers

@@ -1,5 +1,4 @@
-//! Installs a leader's snapshot. `on_message`, the entry point of all other peer messages, is here too, because it must filter out
-//! snapshots that come without a file.
+//! Installs a leader's snapshot, which arrives as an `InstallSnapshot` message together with a file of the state machine's data.
 //!
 //! An installation has three steps:
 //!
@@ -7,7 +6,10 @@
 //! 2. If the core accepts it, `on_install` adds the membership to the write that resets the log to continue after the snapshot.
 //! 3. When that write is durable, `restore_state` restores the state machine from the snapshot's file.
 //!
-//! A **witness** is a voter without state. It receives snapshots without their files.
+//! A **witness** is a voter without data. It receives only the message, and no file.
+//!
+//! Every peer message without a file enters through `on_message`. That function is here because it must filter out the
+//! `InstallSnapshot` messages that lack their file.
 
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::effects::{Input, Snapshot};
@@ -27,12 +29,12 @@ impl<P, R> Shard<P, R> {
         };
         let (group, turn) = (envelope.group, &mut self.turn);
         let Some(replica) = self.groups.get_mut(&group) else {
-            self.delete_orphan_snapshot(group);
+            self.delete_orphan_snapshot(group); // the node has no replica that could use the file
             return;
         };
         let received = SnapshotEvent::Received(envelope.from);
         turn.emit_snapshot_event(group, snapshot.index, received);
-        replica.retention.on_file_used(snapshot.index);
+        replica.retention.on_file_used(snapshot.index); // `retention` decides when an unused file is deleted
         replica.on_snapshot_received(turn, envelope);
     }
 }
@@ -98,16 +100,16 @@ impl<P, R> Replica<P, R> {
         self.update_witness_flag(); // the snapshot's membership may have changed this replica's role
         self.refuse_reads_as_witness(turn);
         self.supersede_changes(turn, snapshot.index);
-        // The *description* is the replica's stored metadata, which the write replaces as a whole. Besides the membership, it must
-        // therefore keep any record of a pending rejoin of the group or export of the data. `encoded_description` includes both.
+        // The membership is stored in the replica's metadata, its *description*. A write replaces the description as a whole, so it must
+        // also include the other parts, which `encoded_description` adds.
         write.meta = Some(self.encoded_description());
         self.transitions().pending_description_writes += 1;
         batch.descriptions.push(self.group);
         batch.installs.push((self.group, snapshot));
     }
 
-    /// Ends the membership changes in progress (`transitions`) that an installed snapshot covers. Their callers get their responses
-    /// now. The state machine's tasks that were waiting for such a change are dropped.
+    /// Ends the membership changes in progress that an installed snapshot covers, and responds to their callers. `transitions` tracks
+    /// these changes. It also holds the state machine's tasks that wait for a change (`held_apply_tasks`), which are dropped.
     fn supersede_changes(&mut self, turn: &mut Turn<P, R>, snapshot_index: Index) {
         let transitions = self.transitions();
         transitions.held_apply_tasks = None;

@@ -1,17 +1,19 @@
 //! A leader's check that a configuration change leaves enough replicas that can vote. `can_issue_barriers_for` is the entry point.
 //!
 //! A new replica has an empty log, but an earlier replica on its node may have acknowledged entries. The new replica therefore votes
-//! only after the group has issued it a **barrier**: a log index that covers those entries. A candidate must have reached that index
-//! to get the replica's vote. A voter is **ready** if it can vote without waiting for a barrier.
+//! only after it has received a **barrier**: a log index that covers those entries. It then votes only for candidates that have
+//! reached that index. A voter is **ready** if it can vote without waiting for a barrier.
 //!
-//! A barrier is issued in one of two ways:
+//! The group issues a barrier in one of two ways:
 //!
 //! - The leader confirms its commit index with a quorum of ready voters, as for a linearizable read.
 //! - A voter that is part of every quorum, such as one of two voters, issues the barrier alone.
 //!
-//! If neither way were possible, the new voters would wait forever. A leader refuses a change that could lead to that state.
+//! If neither way were possible, the new voters would wait forever, so a leader refuses a change that could lead to that state. For
+//! example, A leads the voters {A, B}, and B is not ready. A then refuses to add a third voter C that is not ready either: the only
+//! ready voter, A, would be no quorum, and B and C would be a quorum without A.
 //!
-//! A **witness** is a voter that stores no data. Unlike other voters, it gets its barrier before it is added.
+//! A **witness** is a voter that stores no data. Unlike other voters, it gets its barrier before it asks to join.
 
 use crate::raft::membership::Configuration;
 use crate::raft::progress::Progress;
@@ -22,11 +24,11 @@ impl Group {
     /// Whether this leader knows that `voter`, a voter of `configuration`, is ready. That holds for:
     ///
     /// - The leader itself.
-    /// - A peer that has stored the configuration change that added it.
-    /// - A witness whose latest join request reports a barrier, if `configuration` adds no other voter.
+    /// - A peer that has stored the configuration change that made it a member.
+    /// - A witness whose latest join request says that it has a barrier, if `configuration` adds no other voter.
     ///
-    /// The last case is limited to one new voter, because the request may come from an earlier replica on the witness's node. The
-    /// present replica then still needs a barrier, and the existing voters must be enough to confirm it.
+    /// That join request may be stale: the witness's node may have replaced its replica since, and the new replica has no barrier. The
+    /// existing voters must then be enough to issue one, which is why the last case allows only one new voter.
     fn is_known_ready_to_vote(&self, voter: NodeId, configuration: &Configuration) -> bool {
         let Role::Leader(leader) = &self.role else {
             return false;
@@ -51,11 +53,11 @@ impl Group {
     ///
     /// A change that leaves the voters as they are is always allowed. Any other change must meet three conditions:
     ///
-    /// 1. The present configuration has a quorum of ready voters. A voter that is part of every present quorum is not enough: it issues
-    ///    a barrier alone only if it is also part of every quorum of the pending change (`issue_barrier_without_quorum`).
-    /// 2. `next` has a ready voter that is not a witness. Otherwise the witnesses get no entries, because they get each entry only after
-    ///    the voters with data. No read or barrier could then be confirmed.
-    /// 3. `next` has a quorum of ready voters, or a voter from condition 2 is part of every quorum of `next`.
+    /// 1. The present configuration has a quorum of ready voters. That quorum confirms barriers while the change is pending. The second
+    ///    way to issue a barrier may fail then, because it needs a voter that is part of every quorum of both configurations.
+    /// 2. `next` has a ready voter with data. The leader sends each entry to such voters before it sends it to the witnesses. Without
+    ///    such a voter, the witnesses would get no entries, and no read or barrier could be confirmed.
+    /// 3. `next` allows one of the two ways: it has a quorum of ready voters, or a ready voter with data is part of every quorum.
     pub(in crate::raft) fn can_issue_barriers_for(&self, next: &Configuration) -> bool {
         let has_ready_quorum = |configuration: &Configuration| {
             configuration.has_quorum_of(|id| self.is_known_ready_to_vote(id, configuration))

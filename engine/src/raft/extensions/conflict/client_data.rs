@@ -1,8 +1,11 @@
 //! Searches a replica's log for client commands, to decide whether the replica can be deleted without a loss of data.
 //!
 //! A group that is bootstrapped twice, or restored from old disks, can have two logs that contradict each other: two **histories**. A
-//! peer with the other history is a **rival**, and a replica has a **conflict** while it has rivals. If such a replica has no client
-//! commands, it may be deleted and join the other history (`rival_membership_to_join`).
+//! peer with the other history is a **rival**. A replica that has rivals keeps a `Conflict`, which lists them and holds the progress
+//! of the search.
+//!
+//! 1. `search_for_client_data` reads the log in small steps.
+//! 2. If the log has no client command, the replica may be deleted and join the other history (`rival_membership_to_join`).
 
 use bytes::Bytes;
 
@@ -24,8 +27,10 @@ impl Group {
         !conflict.may_have_client_data && conflict.searched_up_to == end && !self.is_quarantined()
     }
 
-    /// Whether the replica has no client data, and a rival has recorded another *incarnation* (id of the data directory) for this node.
-    /// The node can then report its wiped disk as the cause of the conflict.
+    /// Whether the conflict can be attributed to a wipe of this node's disk. That requires two facts:
+    ///
+    /// - The replica has no client data.
+    /// - A rival has recorded another *incarnation* (id of the data directory) for this node.
     pub(crate) fn rivals_show_disk_was_wiped(&self) -> bool {
         let has_other_incarnation = |rival: &Rival| {
             rival
@@ -39,7 +44,11 @@ impl Group {
         })
     }
 
-    /// Returns the membership of the other history, if this replica should be deleted and join that history.
+    /// Returns the membership of the other history, if this replica should be deleted and join that history. That requires three facts:
+    ///
+    /// - A quorum of the other history reports this membership.
+    /// - The replica has no client data.
+    /// - The replica has stopped serving because of the conflict.
     pub(crate) fn rival_membership_to_join(&self) -> Option<&Membership> {
         let conflict = self.history.conflict.as_ref()?;
         let reported = conflict.membership_of_rival_quorum();
@@ -50,7 +59,8 @@ impl Group {
 
     /// Runs one step of the search, if the replica has rivals. A compacted or unreadable entry is assumed to be a client command.
     ///
-    /// `source` reads the entries that are not in memory. `is_maintenance` returns true for a command that holds no client data.
+    /// `source` reads the entries that are not in memory. `is_maintenance` returns true for a *maintenance command*: an internal
+    /// command of the state machine, which holds no client data.
     pub(crate) fn search_for_client_data(
         &mut self,
         source: &mut dyn Source,
@@ -68,7 +78,7 @@ impl Group {
         let (next, last) = (resume_after.next(), self.log.last());
         let is_log_compacted = self.log.first() > Index(1);
         conflict.may_have_client_data = is_log_compacted;
-        // A replica with a leader keeps serving and is not deleted, so the search pauses meanwhile.
+        // A replica with a leader keeps serving and is not deleted, so the search pauses while there is a leader.
         if conflict.may_have_client_data || next > last || self.leader.is_some() {
             return;
         }

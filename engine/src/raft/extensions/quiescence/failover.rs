@@ -5,11 +5,12 @@
 //!
 //! - The transport reports [`Input::PeerDown`]: at once if the connection closes, and within seconds after a power loss or a
 //!   partition. That report wakes the follower.
-//! - A client's request wakes the follower before that report, and the leader's node is **silent**: it has sent nothing for an
-//!   election timeout (`shard/peer_silence.rs`). This file handles that case. Silence alone wakes no group, so a short pause of a
-//!   node causes elections only in groups that have requests.
+//! - A client's request wakes the follower before that report arrives. The follower then checks whether the leader's node is
+//!   **silent**: whether it has sent nothing for an election timeout (`shard/peer_silence.rs`). This file has that check.
 //!
-//! In both cases, the remaining voters begin a pre-vote without waiting for an election timeout. They do so one after the other, so
+//! Silence alone wakes no group, so a short pause of a node causes elections only in groups that have requests.
+//!
+//! After either signal, the remaining voters begin a pre-vote without waiting for an election timeout. They do so one after the other, so
 //! that votes do not split. The group id selects this **failover order** (`Group::failover_delay_ticks`). A voter that still has
 //! contact with the leader ignores the pre-vote, so one broken link deposes no leader.
 
@@ -49,12 +50,12 @@ impl Group {
             return;
         }
         self.quiescence.leader = None;
-        // The silent leader is marked as down, as after a `PeerDown`, so that this replica grants votes at once. No leader is left to
-        // mark if the election timer has expired since the replica woke.
+        // The silent leader is marked as down, as after a `PeerDown`, so that this replica grants votes at once. `self.leader` is already
+        // `None` if the election timer has expired since the replica woke.
         let still_follows_silent_leader = self.leader.is_some();
         self.election.is_leader_down = still_follows_silent_leader;
-        // The election timer restarts with this replica's delay in the failover order. This also applies if the replica has already sent
-        // a pre-vote: the other voters still had a leader then, so they ignored it.
+        // The election timer restarts with this replica's delay in the failover order. It restarts even if the replica has already sent
+        // a pre-vote, because the other voters still had a leader then, and ignored that pre-vote.
         self.election.elapsed = 0;
         self.election.timeout = self.failover_delay_ticks(leader);
         if is_peer_campaigning {

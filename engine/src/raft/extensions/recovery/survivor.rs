@@ -1,4 +1,4 @@
-//! When a member refuses its vote in a quorum recovery.
+//! A rule that makes a member refuse its vote in a quorum recovery, if the candidate may lack a committed entry.
 //!
 //! In a **quorum recovery**, an operator shrinks a group that has lost its quorum to the remaining members, the **survivors**. One
 //! survivor campaigns, and needs the votes of all the others.
@@ -6,13 +6,21 @@
 //! A survivor applies Raft's usual test: the candidate's log must be at least as up to date as its own (Raft §5.4.1). That test
 //! protects committed entries only if a quorum votes, and the survivors are too few for a quorum. For example:
 //!
-//! 1. The leader of term 2 replicates its entry 2 only to node A.
-//! 2. The leader of term 3 commits the entries 2 and 3 of term 1. Node B receives them and the commit index, but no entry of term 3.
-//! 3. Only A and B survive. A's log ends in the later term, although it lacks two committed entries.
+//! 1. The leader of term 1 appends the entries 1 to 3. Node A receives only entry 1.
+//! 2. The leader of term 2 also has only entry 1. It appends its own entry 2, which only A receives.
+//! 3. The leader of term 3 has all three entries of term 1, and commits them. Node B receives them and the commit index, but no entry
+//!    of term 3.
+//! 4. Only A and B survive. A's log ends in the later term, so A passes the test, although it lacks two committed entries.
+//!
+//! ```text
+//! index               1  2  3
+//! terms in A's log    1  2
+//! terms in B's log    1  1  1    all committed; B's current term is 3
+//! ```
 //!
 //! B must therefore refuse A. The [history check](crate::raft::extensions::history) normally compares the two logs, and shows whether
-//! the candidate lacks a committed entry. That check is disabled if either node has 0 as its `incarnation` (the id of its data
-//! directory). This file handles that case: the survivor refuses whenever the candidate may lack a committed entry.
+//! the candidate lacks a committed entry. That check needs the `incarnation` of both nodes: the id of a node's data directory, or 0 if
+//! the node has none. This file handles the case without that check, in which the survivor can judge only by the terms.
 
 use super::recovery_count;
 use crate::raft::Group;
@@ -22,8 +30,8 @@ use crate::types::Index;
 
 /// Returns the request if the message asks for a pre-vote or a vote in a recovery.
 ///
-/// Such a request has the `transfer` flag, and a term far above that of the candidate's last entry. Each recovery makes the term leap
-/// by a large, fixed amount, and `recovery_count` returns the number of such leaps in a term.
+/// Such a request has the `transfer` flag, as in a leadership transfer, and a term far above that of the candidate's last entry. Each
+/// recovery raises the term by a large, fixed amount. `recovery_count` divides a term by that amount.
 fn recovery_request(sender: Sender, rpc: &Rpc) -> Option<VoteRequest> {
     let (Rpc::PreVote(request) | Rpc::RequestVote(request)) = rpc else {
         return None;
@@ -36,8 +44,8 @@ impl Group {
     /// Whether this replica must refuse the candidate of a recovery, because that candidate may lack a committed entry.
     ///
     /// The doubt arises if the candidate's last term lies strictly between this replica's last term and its current term. In the example
-    /// above, A's last term is 2, B's last term is 1, and B's current term is 3. The leader of term 2 may have lacked entries that were
-    /// committed in term 3. A leader of term 3 or later had all of B's committed entries (Raft §5.4.3).
+    /// above, A's last term (2) lies between B's last term (1) and B's current term (3). A's log comes from the leader of term 2, which
+    /// may have lacked entries that were committed later. A leader of term 3 or later had all of B's committed entries (Raft §5.4.3).
     pub(in crate::raft) fn is_doubtful_recovery(&self, sender: Sender, rpc: &Rpc) -> bool {
         let Some(request) = recovery_request(sender, rpc) else {
             return false;
@@ -51,8 +59,8 @@ impl Group {
 
     /// Handles a message for which `is_doubtful_recovery` is true: sends a refusal for a pre-vote, and ignores a vote request.
     ///
-    /// Without the refusal, the candidate would report this replica as lost. The operator would then repeat the recovery without the
-    /// survivor that has the committed entries.
+    /// If this replica stayed silent, the candidate would report it as unreachable. The operator would then repeat the recovery without
+    /// the survivor that has the committed entries.
     pub(in crate::raft) fn refuse_recovery(&mut self, sender: Sender, rpc: &Rpc) {
         let is_pre_vote = matches!(rpc, Rpc::PreVote(_)) && recovery_request(sender, rpc).is_some();
         if is_pre_vote && self.configuration.contains(sender.node) {
