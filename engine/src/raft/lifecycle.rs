@@ -4,7 +4,7 @@
 //! and can leave its group and return. Its [`Phase`] says what it may do meanwhile. A healthy replica is in the phase `Member`.
 //!
 //! `Group::phase` computes the phase, `Phase::rights` says what each phase allows, and `Phase::may_become` lists all transitions.
-//! The variants of [`Phase`] define the phases. The main paths through them are:
+//! Each phase is explained at its variant of [`Phase`], below. The main paths through the phases are:
 //!
 //! | Event | Phases |
 //! |---|---|
@@ -17,8 +17,8 @@
 //! | The state is unusable for a while. | `Member` → `Halted` or `Refilling` → `Member` |
 //! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
 //!
-//! The conditions of several phases can hold at once, for example those of `Halted` and `InConflict`. The replica's phase is then the
-//! variant that is declared first. The replica serves clients only if each of these phases allows it.
+//! The conditions of several phases can hold at once, for example those of `Halted` and `InConflict`. `Group::phases` returns them all,
+//! and `Group::phase` returns the one that is declared first. The replica serves clients only if all of them allow it.
 
 mod state;
 #[cfg(test)]
@@ -47,8 +47,8 @@ pub(crate) enum Phase {
     /// The replica's disk may have lost a vote or an acknowledged entry, for example in a rollback to an older copy. The replica has
     /// to leave its group and join again.
     Quarantined,
-    /// Like `Joining`, but the node has created the replica automatically, to replace one whose disk was wiped or rolled back to an
-    /// older copy.
+    /// The node has created this empty replica automatically, to replace one whose disk was wiped or rolled back. The replica joins its
+    /// group like a `Joining` one.
     Rejoining,
     /// The replica is new to a running group, and has no log. It first asks for the group's commit index, its *barrier*. It becomes a
     /// member when it receives a snapshot that reaches the barrier. Such a snapshot includes every committed entry that an earlier
@@ -89,8 +89,8 @@ pub(crate) enum Votes {
     Never,
     /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
     FromBarrier,
-    /// The group's configuration has recorded another incarnation of this node. Only a candidate that has applied a newer
-    /// configuration can get the vote ([`Group::own_incarnation_may_vote`]).
+    /// Only a candidate that has applied a newer configuration than the one that records another incarnation of this node
+    /// ([`Group::own_incarnation_may_vote`]).
     InNewerConfiguration,
     Yes,
 }
@@ -109,7 +109,8 @@ pub(crate) enum Leads {
 pub(crate) enum Deletion {
     /// The deletion has begun or ended.
     Begun,
-    /// The replica has no entries, so its node may delete it without the group's consent. `Group::may_count_as_member` has the exceptions.
+    /// The replica has no entries, so its node may delete it without the group's consent, unless the group may already count it as a
+    /// member (`Group::may_count_as_member`).
     OnRequest,
     /// A quorum must confirm that the group continues without the replica ([`super::extensions::removal`]).
     AfterRemoval,
@@ -285,8 +286,8 @@ impl Group {
         }
     }
 
-    /// Stops the replica, and marks its whole log as committed so that the export includes all entries. An export of only the entries
-    /// that are known to be committed could lose a write:
+    /// Stops a replica that becomes `Outcast` or `Exporting`. Marks its whole log as committed, so that an export includes all entries.
+    /// An export of only the entries that are known to be committed could lose a write:
     ///
     /// 1. A write is acknowledged to its client.
     /// 2. The replicas that hold it crash before they store the commit index.

@@ -88,8 +88,8 @@ impl<P, R> Shard<P, R> {
             compacted: (Index::ZERO, Term::ZERO),
             terms: Vec::new(),
         };
-        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has applied nothing. It also has no
-        // snapshot (`newest`), so neither its state (`recovered`) nor its membership (`is_renewed`) comes from one.
+        // The replica is inserted as if a restart had read `stored` and `loaded` from disk. It has applied nothing, and has no snapshot.
+        // The last three fields of `Loaded` all concern snapshots.
         let loaded = Loaded {
             description,
             applied: Index::ZERO,

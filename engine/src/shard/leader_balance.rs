@@ -23,7 +23,7 @@ use crate::types::{GroupId, NodeId};
 
 /// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
 const FIXED_POINT_ONE: u64 = 720_720;
-/// A node that is eligible to lead fewer groups than this ([`LeadableGroup`]) has no limit.
+/// The limit applies only to a node that could lead at least this many groups ([`LeadableGroup`]).
 const MIN_LEADABLE_GROUPS: usize = 10;
 /// The maximum number of offers in a round. Each transfer leaves its group without a leader for a moment.
 const MAX_OFFERS: usize = 256;

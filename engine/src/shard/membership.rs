@@ -14,7 +14,7 @@
 //! If the entries were applied earlier, a crash could leave a state machine that is past the change, and a description without it.
 //! The change would then be lost, because its entry is never applied again.
 //!
-//! The field `Replica::transitions` holds the state of these steps. It is `None` until the method `transitions()` allocates it on demand.
+//! The field `Replica::transitions` holds the state of these steps. It is usually `None`, and the method `transitions()` allocates it.
 //!
 //! The module `callers` tracks the callers that wait for a change, and `description` writes the description.
 
@@ -109,8 +109,8 @@ impl<P, R> Replica<P, R> {
     /// Runs step 2: passes the committed changes to the core, and writes the new membership.
     fn reconfigure(&mut self, turn: &mut Turn<P, R>) {
         let old_membership_index = self.raft.membership().index;
-        // The index of the last change before which the replica was a witness. If the replica is no witness after the loop, this is
-        // the change that ended that role.
+        // The index of the last change that the replica has handled as a witness. If the replica is no longer a witness after the loop,
+        // that change has ended the role.
         let mut last_change_as_witness = Index::ZERO;
         for (index, change) in std::mem::take(&mut self.transitions().committed_changes) {
             let old = self.raft.shared_membership();

@@ -6,7 +6,8 @@
 //!    *incarnation*, the random id of its data on disk.
 //! 2. Both ends prove that they know the cluster secret, if there is one.
 //! 3. Both ends send a random process id. It reveals a *twin*: another process that runs under the same node id.
-//! 4. Both ends send the id of their *directory*, which is the cluster's registry of nodes. A node in that registry is *enrolled*.
+//! 4. Both ends send the id of their *directory*, which is the cluster's registry of nodes. A node in that registry is *enrolled*,
+//!    and the *roster* is the list of enrolled nodes.
 //!
 //! A peer with an older minor version lacks some features. Each `*_SINCE_MINOR` constant is the first minor version with one feature.
 
@@ -169,7 +170,7 @@ async fn dial_address(
             run_as_dialler(common, expected, stream, kind).await
         })
     };
-    // `dialler` chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
+    // `admission.dialler` chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
     common
         .admission
         .dialler

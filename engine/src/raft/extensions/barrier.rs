@@ -26,13 +26,18 @@
 //! | Installs a snapshot | Never | If the snapshot reaches the barrier's index, or has a later term |
 //!
 //! In step 4, suppose that K's last applied configuration change is at index 5, and that J's barrier is at index 20. J then refuses K.
+//!
 //! The rules in the table end when the replica installs a snapshot. Raft's limit of one vote per term applies throughout.
+//!
+//! Some groups have no quorum that excludes J, for example one that grows from {L} to {L, J}. A voter that is part of every quorum, here
+//! L, then responds on its own. This **unconfirmed barrier** has the index of L's last applied configuration change, and the term of
+//! L's last committed entry.
 //!
 //! This file has the joining replica's side. The submodules have the side of the other members:
 //!
 //! | Part | Subject |
 //! |---|---|
-//! | `barrier/issue.rs` | The response to a request, also in a group whose quorum needs the joining replica |
+//! | `barrier/issue.rs` | The response to a request, with a confirmed or an unconfirmed barrier |
 //! | `barrier/readiness.rs` | The configuration changes that a leader refuses because no barrier could be issued |
 //!
 //! # Restarts
@@ -46,7 +51,8 @@
 //! # Quarantined replicas
 //!
 //! A replica that may have lost votes or entries is [quarantined](super::quarantine), and never votes. It also requests a barrier,
-//! which lets it recognize outdated reports that the group has removed it. `Group::is_joining` is true for such a replica too.
+//! but for another purpose: when a peer reports that the group has removed the replica, the barrier shows whether that report is
+//! outdated. `Group::is_joining` is true for a quarantined replica too.
 
 mod issue;
 mod readiness;
@@ -63,7 +69,7 @@ use crate::types::{Index, NodeId, Term};
 pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
-    /// The barrier's term and index, once a response has arrived. Despite the field's name, the log may have no entry with both.
+    /// The barrier's term and index, once a response has arrived. The pair need not identify a log entry.
     pub entry: Option<(Term, Index)>,
     /// The newest snapshot that this replica has declined because it ends before the barrier, as `(sender's term, snapshot's index)`.
     /// The next snapshot request in that term asks for a later snapshot.
@@ -85,12 +91,10 @@ impl Barrier {
     /// - The snapshot's term is later than the barrier's, whatever its index. An operator's forced recovery from a loss of quorum
     ///   may have discarded the entry at the barrier's index.
     ///
-    /// The first condition must ignore the term because of barriers without a quorum. A voter that is part of every quorum issues one
-    /// on its own, with the index of its last applied configuration change, and the term of its last committed entry. If a snapshot
-    /// had to reach that term, the group could get stuck:
+    /// If a snapshot had to reach the barrier's term as well as its index, an unconfirmed barrier could block the group:
     ///
     /// 1. A voter has applied a configuration change at index 5 in term 1, and has committed entry 6 in term 2.
-    /// 2. The voter issues a barrier without a quorum. The barrier has index 5 and term 2.
+    /// 2. The voter issues an unconfirmed barrier, which has index 5 and term 2.
     /// 3. The voter crashes and forgets that entry 6 is committed. Its snapshots now end at index 5, in term 1.
     /// 4. The voter cannot commit entry 6 again without this replica, but this replica declines those snapshots.
     pub(in crate::raft) fn is_covered_by(&self, snapshot: &Snapshot) -> bool {
@@ -151,8 +155,8 @@ impl Group {
         let (Some(barrier), Some(index)) = (self.lifecycle.barrier_mut(), index) else {
             return;
         };
-        // Each response is a valid barrier, and the lowest is kept. A candidate's last configuration change must reach the barrier, so
-        // a barrier after the change that added this replica would keep it from voting in that configuration.
+        // Each response is a safe barrier, and the lowest is kept, because it refuses the fewest candidates. For example, the change at
+        // index 20 has added this replica. A barrier at index 25 would refuse each candidate whose last change is the one at index 20.
         let is_lowest = barrier.entry.is_none_or(|(_, current)| index < current);
         if is_lowest {
             barrier.entry = Some((term, index));
@@ -191,8 +195,8 @@ impl Group {
     ///
     /// 1. The group {J, K, L} removes K, which has that change in its log but has not applied it.
     /// 2. J and L commit more entries.
-    /// 3. J loses its replica and joins again, with a barrier that L has issued without a quorum. That barrier lies before the entries
-    ///    of step 2, so the join can finish without them.
+    /// 3. J loses its replica and joins again, with an unconfirmed barrier from L. That barrier lies before the entries of step 2, so
+    ///    the join can finish without them.
     /// 4. J and K are a quorum of K's old configuration. They elect K, which lacks the entries of step 2.
     pub(in crate::raft) fn accepts_candidate_configuration(
         &self,

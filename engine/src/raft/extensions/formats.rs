@@ -15,11 +15,13 @@
 //! announced the new format, its commands may be in the log. The group's format therefore never decreases. A node that is downgraded
 //! after that point halts at the first command of the new format.
 //!
+//! # The founding format
+//!
 //! A group also records its **founding format**: the format of the nodes that created it. A release can thus enable a behaviour only
 //! in groups that no older release has created.
 //!
-//! The founding format has no field of its own. It is **packed** into the upper half of a `u32` that holds a format, because earlier
-//! releases preserve that number. Two numbers are packed in this way:
+//! The founding format has no field of its own, because earlier releases would not preserve a new field. It is **packed** into the upper
+//! half of an existing `u32` that holds a format. Two numbers are packed in this way:
 //!
 //! | Packed number | Lower 16 bits | Upper 16 bits |
 //! |---|---|---|
@@ -126,8 +128,8 @@ impl Formats {
             group_format = group_format.max(lowest);
         }
         // The group keeps the lowest announced founding format. For example, 3 and 2 give 2, while 3 and 0 (unknown) give 0.
-        // An announcement of `FIRST_FORMAT` is skipped. Its sender was downgraded to a release that has no founding formats, so its
-        // upper bits are always zero.
+        // An announcement of `FIRST_FORMAT` is skipped, because it would always reset the founding format to 0. Such an announcement
+        // comes from a node that was downgraded to a release without founding formats.
         let unpacked = announcements.values().map(|&packed| unpack(packed));
         let from_newer_releases = unpacked.filter(|(format, _)| *format > FIRST_FORMAT);
         let announced_founding_formats = from_newer_releases.map(|(_, founded_in)| founded_in);
@@ -147,8 +149,8 @@ impl Formats {
 }
 
 impl Membership {
-    /// Returns the newest format that the group allows and all voters can apply. It is below [`Formats::in_force`] if a voter runs an
-    /// older release although the group's format has already risen.
+    /// Returns the newest format that the group allows and all voters can apply. For example, the result is 2 if the group's format
+    /// ([`Formats::in_force`]) has risen to 3, and a voter was then downgraded to format 2.
     ///
     /// A learner does not count, because it announces its format only when it has caught up. Nor does a witness, which applies no
     /// commands.
@@ -181,8 +183,8 @@ impl Group {
         // `may_lead` is true for each voter that is not a witness.
         let applies_commands = self.configuration.may_lead(self.node)
             || self.configuration.learners.contains(&self.node);
-        // Only one change can be pending at a time, and the change that records the node's incarnation (data directory id) goes
-        // first. A node with incarnation 0 has none to record.
+        // The group must first record the node's incarnation (the id of its data directory). That takes a configuration change too,
+        // and only one can be pending at a time. A node with incarnation 0 has none to record.
         let is_incarnation_settled =
             self.incarnation == 0 || self.membership.incarnations.contains_key(&self.node);
         // A node that has lost its disk *rejoins*: the group removes it, and adds it again. `rejoins_as` is set until the replica has

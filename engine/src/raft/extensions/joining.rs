@@ -132,9 +132,11 @@ impl Group {
 
     /// Adds a wiped node as soon as the removal of its former incarnation is applied.
     ///
-    /// The leader does not wait for another request, because the time between the removal and the addition must be short. If the node
-    /// is wiped again in that time, it finds that the group does not list it. It then looks like a member that has left on purpose, and
-    /// does not rejoin by itself.
+    /// The leader does not wait for another request, because the time between the removal and the addition must be short. Otherwise:
+    ///
+    /// 1. The node is wiped again in that time, and forgets that it was rejoining.
+    /// 2. The node finds that the group does not list it, as if it had left on purpose.
+    /// 3. The node does not rejoin by itself.
     pub(in crate::raft) fn add_wiped_node_again(&mut self) {
         let Role::Leader(leader) = &mut self.role else {
             return;

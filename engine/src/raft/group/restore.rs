@@ -93,7 +93,7 @@ impl Group {
         } else if standing != Standing::Lost || log.last() == Index::ZERO {
             // A joining or quarantined replica has no usable data in its state machine, so it applies nothing until a snapshot arrives.
             //
-            // One case skips this branch: the standing is `Lost`, and the log has entries. The disk was then restored from an older
+            // The exception is a replica that was stored as quarantined (`Lost`) and has entries. Its disk was restored from an older
             // copy, so the state machine's data is old, but still matches the log.
             log.mark_state_lost();
         }

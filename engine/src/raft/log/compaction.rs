@@ -1,6 +1,7 @@
 //! The removal of entries that a snapshot covers (Raft §7): a prefix of the log, or all of it.
 //!
-//! Both methods change only the log in memory. The fields `restart_after` and `compact_to` record the change for the next write to storage.
+//! `restart_after` discards the whole log, and `compact` discards a prefix. Both methods change only the log in memory. They record the
+//! change for the next write to storage, in the fields `restart_after` and `compact_to`.
 
 use super::{RaftLog, Scan};
 use crate::raft::log::cache::Cache;

@@ -19,7 +19,7 @@ impl Group {
     /// Witnesses therefore get an entry only when it is durable on the leader. They also wait for other voters, in one of two ways:
     ///
     /// - Usually, the entry must have reached all *timely* voters with data. A voter is timely if it is reachable, and has all entries
-    ///   that the leader had a few ticks ago. Waiting for the other voters too would let one failed voter stop the group.
+    ///   that the leader had a few ticks ago. A wait for slower voters would let one failed voter stop the group.
     /// - If the leader is being removed or demoted, it cannot be elected again. The entry must then have reached at least one possible
     ///   *successor*, however long that takes. A successor is a voter with data in the configuration in which the leader has no vote.
     pub(super) fn last_index_for_witnesses(&self) -> Index {
@@ -46,8 +46,8 @@ impl Group {
         let pending = next.iter().map(|(_, next)| next);
         let pending_and_current = pending.chain([&*self.configuration]);
         let without_own_vote = pending_and_current.filter(|voters| !voters.votes(self.node));
-        // The highest index that a possible successor holds, or `None` in the usual case, in which the leader keeps its vote.
-        // If the leader votes in neither the pending nor the current configuration, each of the two needs a successor with the entry.
+        // `without_own_vote` yields those of the two configurations, pending and current, in which the leader has no vote. Each of them
+        // needs a successor with the entry, so the lower index counts. In the usual case it yields none, and the result is `None`.
         let on_a_successor = without_own_vote.map(best_data_voter_match).min();
         let on_timely_data_voters = || {
             let [older_last_index, _] = leader.recent_last_indexes; // the end of the log a few ticks ago

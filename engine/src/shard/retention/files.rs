@@ -8,9 +8,10 @@
 //! A replica needs no fallback if its state survives a restart, and another voter can replace that state. Such a replica flushes its
 //! state to disk instead of writing a file (`saves_by_flush`).
 //!
-//! The node keeps an [account of free disk space](crate::space). The space of a new file is only a **loan** from that account: if the
-//! disk runs low, the account demands the space back (`is_recalled`), and the file must be deleted. A replica protects its fallback
-//! from that demand by turning the loan into permanently used space (`end_loans`).
+//! The node's [account of free disk space](crate::space) treats the space of a new file as a **loan**, which ends in one of two ways:
+//!
+//! - The file is deleted. If the disk runs low, the account demands that deletion (`is_recalled`).
+//! - The replica keeps the file as its fallback. The account then counts the space as used, and cannot demand it back (`end_loans`).
 //!
 //! `docs/internals/state.md#lifetime-of-a-file` says when each kind of snapshot file is deleted.
 
@@ -36,7 +37,7 @@ impl<P, R> Replica<P, R> {
             .saturating_mul(self.retention.sweeps_since_file_use);
         let is_in_use = unused_time.is_zero();
         let is_grace_over = unused_time >= sweep.grace;
-        // A file is obsolete if the log has been compacted beyond it, so that no replica can continue from it.
+        // A file is obsolete if the log has been compacted beyond it, so that the entries directly after the snapshot are gone.
         let is_obsolete = file_index < log.first().prev();
         let account = &turn.peer_budget.account;
         let should_delete = if account.is_recalled(self.group) {
@@ -45,13 +46,13 @@ impl<P, R> Replica<P, R> {
             // The replica needs no fallback, so the file serves only peers.
             is_obsolete || (is_grace_over && self.other_voter_has_state(file_index))
         } else if self.has_uninstalled_file() {
-            // A file that was received but never used is not the fallback. The replica writes a new snapshot, whose completion
-            // deletes both the received file and the old fallback. Nothing is therefore deleted here.
+            // The replica needs a fallback, but its newest file came from a leader and was never restored. The replica writes a new
+            // snapshot, whose completion deletes both the received file and the old fallback. Nothing is therefore deleted here.
             self.start_fallback_snapshot(turn);
             false
         } else if self.retention.may_have_loan && !is_in_use {
-            // The file is the fallback, so the replica tries to keep its space for good. If the disk is too full for that, the file is
-            // deleted after the grace period.
+            // The file is the fallback, and no peer uses it, so the replica tries to end the loan. If the disk is too full for that, the
+            // file is deleted after the grace period.
             let has_ended_loans = account.end_loans(self.group);
             self.retention.may_have_loan = !has_ended_loans;
             !has_ended_loans && is_grace_over
@@ -63,8 +64,8 @@ impl<P, R> Replica<P, R> {
         if !should_delete || !turn.is_state_persistent {
             return;
         }
-        // The state must be durable before the files are deleted. It needs a flush, unless it was restored from this file and has not
-        // failed since.
+        // The state must be durable before the files are deleted. That is already so if the state was restored from this file, and the
+        // replica has had no failure since. Otherwise the state is flushed first.
         let is_restored_and_intact =
             file_index == self.retention.restored_index && self.failure().is_none();
         if is_restored_and_intact {

@@ -64,6 +64,7 @@ impl Files {
     ) -> Result<(), SnapshotError> {
         let (group, index) = (header.group, header.snapshot.index);
         temporary.check_not_failed()?;
+        // This lock keeps other threads from publishing a file of the same group meanwhile.
         let _names = self.lock_names(group);
         {
             let table = self.table.lock();

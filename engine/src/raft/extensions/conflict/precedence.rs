@@ -15,10 +15,10 @@ use crate::types::{Index, NodeId};
 const LEADERLESS_TIMEOUTS: u32 = 3;
 
 impl Conflict {
-    /// Returns a membership that enough rivals have reported to form a quorum of it. For example, the rivals B and C both report a
-    /// membership with the voters A, B and C.
+    /// Returns the membership of the other history, if a quorum of its voters are rivals and have all reported that membership. For
+    /// example, the rivals B and C both report a membership with the voters A, B and C.
     ///
-    /// A membership's `index` is the log index of its last change. Index zero does not count, because it means one of two things:
+    /// A membership's `index` is the log index of its last change. One with index zero is ignored, because zero means one of two things:
     ///
     /// - The rival has reported no membership.
     /// - The membership is an initial one, which no committed change has confirmed.
@@ -64,19 +64,20 @@ impl Group {
     ///
     /// - `rival_quorum_lists_this_node`: A quorum of the other history lists this node as a member.
     /// - `rival_joined_later`: This replica's state dates from before a rival joined the group, as A's state does in step 3.
-    /// - `rival_knows_earlier_disk`: This replica was bootstrapped on an empty disk, and a rival has recorded an earlier disk of this node.
+    /// - `rival_knows_earlier_disk`: This replica was bootstrapped on an empty disk, and a rival has recorded another incarnation of
+    ///   this node.
     pub(in crate::raft) fn yields_to_other_history(&self) -> bool {
         let Some(conflict) = &self.history.conflict else {
             return false;
         };
         let own = &*self.membership;
-        // A membership also remembers the group's initial members (its founders). This call compares them with the present members
-        // of the same membership. The result is false if the initial members are unknown.
+        // Whether the present members in `own` differ from the group's initial members (its founders), which `own` also remembers.
+        // The result is false if the initial members are unknown.
         let has_changed_members = own.founders_differ_from(own);
         // This replica's state dates from before the rival's join if all of these hold:
         // - The rival has recorded an incarnation of this node, so the two nodes were once in the same group.
         // - This replica has recorded no incarnation of the rival.
-        // - This replica still has the initial members.
+        // - This replica's membership still consists of the initial members.
         let rival_joined_later = |rival_node: &NodeId, reported: &Membership| {
             let rival_knows_this_node = reported.incarnations.contains_key(&self.node);
             let this_node_knows_rival = own.incarnations.contains_key(rival_node);

@@ -4,6 +4,9 @@
 //! index and term. To reveal that, each leader draws a random number for its term, the term's **mark**. A log's list of marks is its
 //! **lineage**. A replica's **summary** has its lineage, its last committed entry, and a flag `leads` that a leader sets.
 //!
+//! A comparison of two summaries ignores uncommitted entries, because they may still be replaced. The exception is a summary with
+//! `leads`, which is compared in full: a current leader's log must agree with all committed entries (Raft §5.4).
+//!
 //! A replica defers the messages of an unchecked peer, and requests that peer's summary. The response arrives in `on_history_summary`,
 //! the entry point of this file. The comparison of the two summaries has these results:
 //!
@@ -11,11 +14,12 @@
 //! |---|---|
 //! | The history is the same. | The peer is accepted, and its deferred messages are handled (`on_same_history`). |
 //! | The first entries differ, but the peer has committed nothing. | Most deferred messages are dropped (`on_uncommitted_founding`). |
-//! | An operator has excluded one of the two replicas. | The deferred messages are dropped (`differs_because_of_recovery`). |
+//! | A quorum recovery has excluded one of the two replicas. | The deferred messages are dropped (`differs_because_of_recovery`). |
 //! | The histories differ for any other reason. | The peer becomes a **rival**, whose messages are ignored (`on_rival`). |
 //!
-//! The code also uses three terms of other modules:
+//! The code also uses these terms of other modules:
 //!
+//! - In a **quorum recovery**, an operator makes a group that has lost its quorum continue with only some of its members.
 //! - An **incarnation** is the random id of a node's data directory. A group's membership records it for each member.
 //! - A **quarantined** replica may have lost votes or entries. It must leave the group and join again.
 //! - A **removal notice** is a message with the sender's membership, which tells its receiver that it is not a member.
@@ -35,8 +39,8 @@ use crate::types::{Index, Term};
 impl Group {
     /// Collects the facts about this replica that [`Self::relation`] compares with those of a peer. `summary` is the replica's own.
     pub(super) fn evidence<'a>(&'a self, summary: &'a HistorySummary) -> Evidence<'a> {
-        // A recorded incarnation that two replicas have in common shows that they belong to the same group. A removed replica also
-        // uses the incarnations in its removal notices, to recognize its group after further membership changes.
+        // Two replicas belong to the same group if both have recorded the same incarnation of some node. A removed replica no longer
+        // learns of membership changes from its log, so it also uses the incarnations in its newest removal notice.
         let from_notices = self
             .lifecycle
             .removal_notices()
@@ -76,11 +80,12 @@ impl Group {
         })
     }
 
-    /// Like [`Self::relation`], but with a stricter comparison for two rivals without a leader.
+    /// Like [`Self::relation`], but stricter if the peer is already a rival and there is no leader. The log with the later last term
+    /// would win an election, so its summary is then compared as if it had `leads`. Otherwise:
     ///
-    /// Uncommitted entries are normally compared only in a summary with the flag `leads`. Two histories may differ only in such entries,
-    /// and the rivals must stay rivals when their leader steps down. The flag is therefore set in the summary with the later last term,
-    /// because that log would win an election.
+    /// 1. A leader's uncommitted entries contradict a replica's committed ones. The two become rivals, and the leader steps down.
+    /// 2. The next comparison ignores those uncommitted entries, and finds the same history.
+    /// 3. The former leader is elected again.
     fn compare_summaries(
         &self,
         own: &HistorySummary,
@@ -100,17 +105,14 @@ impl Group {
     pub(super) fn on_history_summary(&mut self, sender: Sender, report: Report) {
         let (reported, applied) = (Arc::unwrap_or_clone(report.membership), report.applied);
         let (mut own, mut theirs) = (self.history_summary(), *report.history.unwrap_or_default());
-        // The comparison normally ignores uncommitted entries, because they may still be replaced. A summary with the flag `leads` is
-        // compared in full, because a current leader's log must hold all committed entries (Raft §5.4). A leader with an older term
-        // than the other side has been deposed, and loses the flag.
+        // A leader with an older term than the other replica has been deposed, so its summary loses the flag `leads`.
         own.leads &= self.term() >= sender.term;
         theirs.leads &= sender.term >= self.term();
         let relation = self.compare_summaries(&own, sender, &reported, &theirs);
         let deferred = self.take_deferred(sender);
-        // In a *quorum recovery*, an operator makes a group continue without its lost members. The group keeps those members listed
-        // for a while, but sends them nothing. This replica is therefore an *active member* of the peer's group only if both of these hold:
-        // - The peer's membership lists this replica.
-        // - The peer has sent this replica a leader's message, or is already a rival.
+        // `is_active_member` is whether the peer's group still treats this replica as a member. Being listed in the peer's membership is
+        // not enough: after a quorum recovery, a group lists the excluded members for a while, but sends them nothing. The peer must
+        // therefore also have sent a leader's message, such as an append, or already be a rival.
         let is_from_rival_or_leader =
             self.is_rival(sender) || deferred.iter().any(|message| is_from_leader(&message.rpc));
         let is_active_member =
@@ -191,8 +193,8 @@ impl Group {
         theirs: HistorySummary,
         mut deferred: Vec<Incoming>,
     ) {
-        // A vote request is dropped if the candidate's log, with its uncommitted entries, contradicts a committed entry of this
-        // replica. Within one history, such a candidate could not win (Raft §5.4.1).
+        // A candidate that could win this replica's vote is checked like a leader, with its uncommitted entries. Its vote request is
+        // dropped if its log contradicts a committed entry of this replica. Within one history, it could not win (Raft §5.4.1).
         let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
         let is_dropped =
             |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
@@ -212,8 +214,9 @@ impl Group {
     ///
     /// If the group has recorded another incarnation of the peer's node, the peer's disk was wiped. The peer only gets a removal notice.
     ///
-    /// Otherwise the deferred messages are dropped, except for a vote request whose log is behind this replica's. The replica refuses that
-    /// vote, but adopts the request's term. Without that term, it could stay a term behind the peer in each of its own campaigns.
+    /// Otherwise the deferred messages are dropped, with one exception: a vote request is handled if the peer's log is behind this
+    /// replica's. The replica refuses that vote, but adopts the request's term. If it ignored the request, each of its own campaigns
+    /// could stay a term behind the peer.
     fn on_uncommitted_founding(&mut self, sender: Sender, mut deferred: Vec<Incoming>) {
         self.remove_rival(sender.node);
         if self
@@ -257,8 +260,9 @@ impl Group {
         // request that this replica has sent since its start.
         let has_current_nonce = leader.leads && leader.nonce == self.history.nonce;
         let leader_mark = leader.lineage.mark_of(term);
-        // This log must reach the acknowledged index. If the entry at that index is of the leader's term, the log must also end in
-        // that term. A mark's `first_index` is the index at which its term begins.
+        // The log has lost an entry in either of two cases:
+        // - It ends before the acknowledged index.
+        // - The acknowledged entry is of the leader's term (which begins at `first_index`), but the log ends in another term.
         let is_acknowledged_in_term =
             leader_mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged

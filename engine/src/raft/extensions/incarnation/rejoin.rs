@@ -7,8 +7,8 @@
 //! An uncounted replica recovers without an operator:
 //!
 //! 1. The replica sends a member a message, such as a vote request or a response to a heartbeat.
-//! 2. The member responds with a `RemovalNotice`, which *reports* the group's membership as that member has applied it. The reported
-//!    membership lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
+//! 2. The member responds with a `RemovalNotice`, which contains the member's applied membership: the **reported** membership. It
+//!    lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
 //! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not
 //!    diverged. It then stops voting and campaigning.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
@@ -22,13 +22,12 @@ use crate::raft::membership::{Member, MemberRole, Membership};
 use crate::raft::{Group, Joins, Role};
 use crate::types::Index;
 
-/// Election timeouts between two requests for the peers' membership. The period applies to a replica that has a leader, but whose own
-/// membership records no incarnation for it.
+/// Election timeouts between two requests for the peers' membership, while a replica's own incarnation is not recorded.
 const UNRECORDED_TIMEOUTS: u32 = 2;
 
 impl Group {
-    /// Returns the newest membership from a removal notice, if it has another incarnation of this node and is not older than the
-    /// applied membership.
+    /// Returns the newest reported membership, if it shows that this replica is uncounted. A report that is older than the replica's own
+    /// membership is ignored.
     pub(crate) fn report_of_other_incarnation(&self) -> Option<&Membership> {
         let reported = self.lifecycle.removal_notices()?.newest();
         let is_current = reported.index >= self.membership.index;
@@ -59,18 +58,19 @@ impl Group {
         };
         // `member` is this node as the group has reported it, and `local_member` is this node in the replica's own membership.
         //
-        // The node normally rejoins at the reported address. However, a wiped node may have bootstrapped the group again from a configured
-        // member list, which then is its own membership (with index 0). The list is compared with the group's initial members,
-        // its *founders*:
-        // - If they differ, the operator has updated the list, so its address is used.
-        // - If they are equal, the list is the original one. The node may have moved since, so the reported address stays.
+        // The node normally rejoins at the reported address. However, a wiped node may have bootstrapped the group again. Its own
+        // membership then has index 0, and is the member list from the node's settings. There are two cases:
+        // - The list differs from the group's initial members (its *founders*). The operator has updated it, so its address is used.
+        // - The list is still the initial one. The node may have moved since it was written, so the reported address stays.
         let is_from_bootstrap = self.membership.index == Index::ZERO;
         if is_from_bootstrap && reported.founders_differ_from(&self.membership) {
             member.address = local_member.address.clone();
         }
-        // The node normally keeps the reported role too. The exception is a node that was joining as a voter, and lost its disk while it
-        // was still a learner. During a join, a node announces the newest version of the commands that it supports (`formats.rs`). If the
-        // group has recorded a lower version, the join was not finished.
+        // The node normally keeps the reported role too. The exception is a voter that lost its disk again during an earlier rejoin,
+        // while it was still a learner. It must rejoin as a voter.
+        //
+        // The *format* reveals that case. It is the version of the state machine's commands that a node supports (`formats.rs`). A node
+        // announces its format to the group only after its rejoin is complete, so a lower recorded format means an unfinished rejoin.
         let lacks_announcement = reported.formats.of(self.node) < self.format.supported;
         let missed_promotion = member.role == MemberRole::Learner && lacks_announcement;
         if missed_promotion && local_member.role == MemberRole::Voter {
@@ -99,7 +99,10 @@ impl Group {
     }
 
     /// Advances the request timer by one tick, and returns whether the replica must ask its peers for their membership now. It
-    /// asks periodically after a notice has shown that it is uncounted, or while it has a leader but no recorded incarnation.
+    /// asks periodically in two cases:
+    ///
+    /// - A notice has shown that the replica is uncounted.
+    /// - The replica has a leader, but its own membership does not record its incarnation.
     ///
     /// The replica has to ask, because a leader of an earlier release sends no removal notice by itself.
     pub(in crate::raft) fn tick_incarnation_check(&mut self) -> bool {

@@ -5,6 +5,7 @@
 //!
 //! Each leader draws a random number for its term. The term's **mark** holds that number, the index of the leader's first entry
 //! (`first_index`), and the term of the entry before it (`previous_term`). A **lineage** is the list of the marks of one log.
+//! Its length is limited (`RETAINED_MARKS`), so old marks are dropped.
 
 use super::{Lineage, Mark, RETAINED_MARKS};
 use crate::types::{Index, Term};
@@ -29,7 +30,7 @@ pub(crate) struct HistorySummary {
 }
 
 impl HistorySummary {
-    /// Returns the newest term that the sender's log is known to have.
+    /// Returns the newest term that the summarized log is known to have.
     pub(in crate::raft) fn last_term(&self) -> Term {
         let (_, commit_term) = self.commit;
         let last_marked_term = self.lineage.marks.last().map(|mark| mark.term);
@@ -54,8 +55,8 @@ impl HistorySummary {
     /// The check needs two marks: that of the entry's term, and the next one, which shows where the term ends. For example, `other`
     /// has last committed an entry of term 3. A lineage that keeps only the marks of terms 20 to 35 cannot check that entry.
     ///
-    /// A mark can also be missing because the term's leader ran an earlier release, which draws no marks. Only a long lineage drops
-    /// marks, so a missing mark counts as dropped only if at least `RETAINED_MARKS / 2` later marks exist.
+    /// A mark may also never have existed, because a leader of an earlier release draws none. A lineage drops old marks only when it is
+    /// long, so a missing mark counts as dropped only if at least `RETAINED_MARKS / 2` later marks exist.
     pub(in crate::raft) fn has_dropped_marks_needed_by(&self, other: &Self) -> bool {
         let (_, term) = other.commit;
         let marks = &self.lineage.marks;

@@ -25,12 +25,13 @@ impl Group {
             leader.peers.retain(|id, _| survivors.contains(id));
             leader.survivors = Some(survivors);
         }
-        // This call sends all `peers` a *term mark*, a random number by which replicas detect diverged logs (`history.rs`). A lost member
-        // that received the mark would mistake the recovery for a divergence. The call therefore comes after `peers` is reduced.
+        // Each leader sends its peers a random number for its term, the *term mark*, by which replicas detect diverged logs
+        // (`history.rs`). A lost member would mistake this mark for a divergence, so the lost members are dropped from `peers` first.
         self.create_term_mark();
     }
 
-    /// Whether this recovery's leader waits for a former leader's read lease to end. It neither commits nor transfers meanwhile.
+    /// Whether this recovery's leader waits for a former leader's read lease to end. Meanwhile it commits nothing, and does not
+    /// transfer its leadership.
     ///
     /// A normal leader needs no such wait, because voters refuse to vote during a lease. In a recovery, they vote anyway.
     ///
@@ -47,15 +48,15 @@ impl Group {
             && is_within_first_timeout
     }
 
-    /// Returns the last index that the survivors may commit without being a quorum, or `None` if they are a quorum already.
+    /// Returns the last index that the leader may commit by the rule of step 3, or `None` if the survivors are a quorum already.
     ///
-    /// One of the recovery's configuration changes, called Q here, makes the survivors a quorum. With two survivors of five voters, for
-    /// example, Q is the second removal. The limit depends on Q:
+    /// That rule ends at the configuration change that makes the survivors a quorum. With two survivors of five voters, for example,
+    /// that change is the second removal. From then on, the survivors can hold normal elections, so the normal commit rule must apply.
     ///
-    /// | Q is | Limit |
+    /// | That change is | Limit |
     /// |---|---|
     /// | Not in the log yet | The end of the log |
-    /// | In the log, but not applied | The index of Q, so that later entries need a normal quorum |
+    /// | In the log, but not applied | The index of the change, so that later entries need a normal quorum |
     /// | Applied | `None` |
     /// | Unknown, because the log has not been searched for changes since a restart | The commit index, so nothing new commits |
     ///
