@@ -15,7 +15,9 @@ use multiraft_server_cluster::is_directory;
 use super::{QUORUM_TIMEOUT, Shipper, Trigger};
 
 impl Shipper {
-    /// Serves `backup now` on an enrolled node. The response omits the groups that this node cannot upload at the moment.
+    /// Serves `backup now`. The node must be registered in the directory.
+    ///
+    /// The response omits the groups that this node cannot upload at the moment, such as those that it does not lead.
     pub async fn back_up(self: &Arc<Self>, request: BackUpRequest) -> BackUpResponse {
         let trigger = if request.is_base {
             Trigger::RequestForBase
@@ -28,6 +30,7 @@ impl Shipper {
         let outcomes = request.group_ids.into_iter().map(back_up_group);
         let groups: Vec<_> = join_all(outcomes).await.into_iter().flatten().collect();
         if groups.iter().any(|group| group.error.is_empty()) {
+            // The heartbeat is a status object in the bucket. It states up to which time each group's backup is complete.
             self.send_heartbeat(Time::now()).await;
         }
         BackUpResponse { groups }

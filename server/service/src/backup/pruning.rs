@@ -10,15 +10,21 @@ use tokio::time::sleep;
 use super::{Shipper, sleep_until_next_period};
 
 impl Shipper {
-    /// Checks whether the wall clock has jumped, and returns how long deletions must still wait.
+    /// Returns how long deletions must still wait, or `None` if they are allowed.
+    ///
+    /// A clock that is ahead makes objects look expired. Deletions therefore wait after the node's start, and after the wall clock has
+    /// jumped ahead. Each call detects such a jump by comparing the wall clock with the monotonic clock.
     pub(super) fn remaining_deletion_delay(&self) -> Option<Duration> {
         self.deletion_hold
             .lock()
             .look(Time::now(), crate::groups::records::now())
     }
 
-    /// Calls `prune` once in each period, `lead_time` before the period ends. The period is a quarter of the retention time, and at
-    /// most a day. A transient failure is retried with backoff. A failure is recorded as an error of `group`, which may be `WHOLE_NODE`.
+    /// Calls `prune` once in each period, `lead_time` before the period ends. The period is a quarter of the retention time, and at most
+    /// a day.
+    ///
+    /// A failure appears in the node's status under `group`, which is `WHOLE_NODE` if the objects belong to no single group. The call is
+    /// then retried with backoff, unless it has failed on an unreadable object.
     pub(super) async fn prune_periodically<F: Future<Output = Result<(), Error>>>(
         &self,
         group: GroupId,

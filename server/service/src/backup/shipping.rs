@@ -1,7 +1,11 @@
-//! The main task of a node's backup. It keeps one upload task (a *feed*) for each group that the node leads, and runs the final uploads
-//! when the node stops.
+//! The main task of a node's backup, which uploads ("ships") groups to object storage (the *bucket*).
 //!
-//! The *directory* is the Raft group that lists all nodes and groups. Its *records* are uploaded too.
+//! The task keeps one upload task (a *feed*) for each group that the node leads. It also uploads the *records* of the *directory*, which
+//! is the Raft group that lists all nodes and groups. `Shipper` holds the task's state, and `Shipping` is the node's handle to the task.
+//!
+//! A node stops the backup in two steps:
+//! 1. `Shipping::begin_stop` records which groups the node leads.
+//! 2. `Shipping::finish` runs the final uploads of those groups.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -63,7 +67,8 @@ impl Shipping {
             return;
         };
         let machine = shipper.node.host.machine();
-        // `survey` lists all groups on this node.
+        // `survey` lists all groups on this node. A group's version changes with its data, so it later shows whether the group has
+        // changed during the stop.
         let version = |(group, _, _)| Some((group, shipper.version(group)?));
         shipper.duties.get_or_init(|| Duties {
             led: shipper.led(),
@@ -86,6 +91,7 @@ impl Shipper {
     // Dropping `_closer` cancels all calls to the bucket that are still running.
     async fn run(self: Arc<Self>, _closer: Closer, mut stop: oneshot::Receiver<()>) {
         let (mut tasks, mut final_uploads) = (JoinSet::new(), JoinSet::new());
+        // A heartbeat is a status object in the bucket. It states up to which time each group's backup is complete.
         tasks.spawn_boxed(Arc::clone(&self).send_heartbeats());
         tasks.spawn_boxed(Arc::clone(&self).ship_records());
         tasks.spawn_boxed(Arc::clone(&self).prune_records());
@@ -93,7 +99,7 @@ impl Shipper {
             while tasks.try_join_next().is_some() {}
             while final_uploads.try_join_next().is_some() {}
             self.update_feeds(&mut tasks, &mut final_uploads);
-            // The result is not needed here. The call detects jumps of the wall clock.
+            // The call is made only for its side effect: it detects a jump of the wall clock, which suspends the deletion of old objects.
             self.remaining_deletion_delay();
             let (revisions, now) = (self.node.host.machine().revisions_now(), Time::now());
             for (group, RunningFeed { feed, .. }) in &*self.feeds.lock() {
@@ -117,10 +123,11 @@ impl Shipper {
 
     /// Runs the final uploads of a stopping node. Returns whether all uploads have succeeded.
     async fn upload_before_stop(self: &Arc<Self>, mut final_uploads: FinalUploads) -> bool {
+        // `own_records_position` is `None` if this node has no records to upload.
         let has_records = self.own_records_position().is_some();
         let is_synced = has_records && self.sync_records(Trigger::Stop).await.is_ok();
-        // No group may be uploaded until the node has read the directory's records from the bucket, which proves that its URL and
-        // key are right. Without that proof, the result is a success only if there is no group to upload.
+        // No group may be uploaded until the node has read the directory's records from the bucket. That read proves that the bucket's
+        // URL and the encryption key are right. Without the proof, the result is a success only if there is no group to upload.
         if !is_synced && !self.records_feed.has_read_bucket() {
             return self.feeds.lock().is_empty();
         }
@@ -142,9 +149,10 @@ impl Shipper {
         is_complete
     }
 
-    /// Keeps one feed for each group and term that this node leads. While the node stops, [`super::duties`] chooses the groups.
+    /// Keeps one feed for each group that this node leads, and replaces the feed when the term changes. A stopping node also keeps the
+    /// feeds of the groups that it led when its stop began ([`super::duties`]).
     ///
-    /// A feed that ends uploads a final slice, because the group may never get another leader, as when its nodes stop one by one.
+    /// A feed that ends uploads its remaining changes, because the group may never get another leader, as when its nodes stop one by one.
     fn update_feeds(self: &Arc<Self>, tasks: &mut JoinSet<()>, final_uploads: &mut FinalUploads) {
         let me = self.node.about.node.get();
         // `catalog` is this node's copy of the directory's records. A group is uploaded only if its record lists this node as a member.

@@ -21,7 +21,9 @@ use super::{Shipper, WHOLE_NODE};
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 
 impl Shipper {
-    /// Stores or clears the error of a maintenance job, for the node's status.
+    /// Stores or clears the error of a maintenance job, such as the deletion of old objects. The node's status shows the stored error.
+    ///
+    /// `group` is `WHOLE_NODE` for a job that concerns no single group.
     pub(super) fn record_job_result(
         &self,
         group: GroupId,
@@ -57,6 +59,7 @@ impl Shipper {
 
     /// Returns the worst lag and the errors of this node's uploads, for the web console and the metrics.
     pub fn status(&self) -> BackupStatus {
+        // A feed is an upload task. Each group has one, and `records_feed` uploads the cluster's metadata.
         let mut lags_and_errors: Vec<_> = (self
             .feeds
             .lock()

@@ -1,13 +1,11 @@
 //! Starts the parts of a node, and connects them. `Node::assemble` starts them in this order:
 //!
-//! 1. The storage: the *log* is the write-ahead log that all groups share, and the *store* holds their keys.
+//! 1. The storage: `log` is the write-ahead log that all groups share, and `machine` is the state machine that holds their keys.
 //! 2. The API port and the Raft port.
-//! 3. The engine, and the *event hub*, which tracks the leader and the members of each local group from the engine's events.
-//! 4. The *gate*, through which request handlers reach the groups. `gate.tenants()` is its admission control, which limits the load
-//!    from each group and each client address.
-//! 5. The enrolment, the background tasks, and the gRPC and HTTP services.
-//!
-//! The *directory* is the group that stores a record of each node and each group. A node *enrols* to get its record.
+//! 3. The engine (`host`), which runs the Raft groups. `events` tracks the leader and the members of each local group.
+//! 4. The `gate`, through which request handlers reach the groups.
+//! 5. The node's registration ("enrolment") in the *directory*, the group that stores a record of each node and each group.
+//! 6. The background tasks, and the gRPC and HTTP services.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -70,11 +68,12 @@ impl Node {
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.
         machine.hold_leases_of(records.pending_import_check());
+        // The incarnation is the random id that the data directory got at its creation.
         let snapshots = storage::open_snapshots(config, log.incarnation(), &machine).await?;
         let api =
             listeners::listen(&settings, &config.api_host, config.api_port, listeners::API).await?;
         check_exposure(config, &api)?;
-        // An ordinary node gets the default values of an etcd member's settings.
+        // A node can run in place of a single etcd member, and then has additional settings. Any other node uses their defaults.
         let etcd_member = settings.mode.member().cloned().unwrap_or_default();
         let tls = api_certificates(config, etcd_member.tls.clone(), records.clone())?;
         let access = Access::load(config)?.map(|access| SharedAccess::new(access.into()));
@@ -87,7 +86,7 @@ impl Node {
         transport.find_peers(settings.join.clone());
         let about = node_info(config, &log, &api_addr, &transport);
         let events = Arc::new(EventHub::new(config.node).with_incarnation(log.incarnation()));
-        // The event hub learns which groups this node has left, and their last known members.
+        // `events` learns which groups this node has left, and their last known members.
         events.record_left_groups(left_groups(&log, config.node));
         let early_tasks = spawn_early_tasks(&events, &transport);
         let host_parts = Parts {
@@ -114,6 +113,7 @@ impl Node {
             certificates: tls.clone(),
         };
         set_limits(&parts, config);
+        // `operations` implements the administrative calls. Its `agent` is this node's client of the directory.
         let operations = Operations::new(parts.clone(), bucket);
         // The data of the metrics pages, which both the metrics port and the API port serve.
         let page = Arc::new(Metrics {
@@ -128,7 +128,6 @@ impl Node {
         let (stop, stopped) = oneshot::channel();
         let (health, health_service) = tonic_health::server::health_reporter();
         condition::tell(&health, ServingStatus::Serving).await;
-        // The agent is this node's client of the directory.
         let has_groups = !parts.events.is_empty();
         enrolment::enrol_and_sync(&operations.agent, &settings, has_groups).await?;
         // The reporter describes this node to its own web console, and to its peers.
@@ -145,6 +144,7 @@ impl Node {
         background.spawn_boxed(console.clone().sample_history());
         // The periodic health checks.
         background.spawn_boxed(driver::run(parts.clone(), health.clone()));
+        // `tenants` is the gate's admission control, which limits the load from each group and each client address.
         let connection_rate = ConnectionRate::of_api(Arc::clone(parts.gate.tenants()));
         let mut port = Listener::new(api, tls, process::files_for_clients(), connection_rate);
         // This task listens on the ports that are dedicated to single groups.

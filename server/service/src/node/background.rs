@@ -14,8 +14,8 @@ use crate::spawning::SpawnBoxed;
 use crate::tasks::{auto_compaction, corruption, log_size, memory, saturation, scrub};
 use crate::telemetry::traces::otlp;
 
-/// Spawns the two tasks that start before the engine. One wakes watchers. The other declines the calls that peers forward while this
-/// node is starting.
+/// Spawns the two tasks that start before the engine. One wakes the clients that watch the node's events (`Node.Watch`). The other
+/// declines the calls that peers forward while this node is starting.
 pub(super) fn spawn_early_tasks(events: &Arc<EventHub>, transport: &TcpTransport) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     tasks.spawn_boxed(events.waking());
@@ -23,7 +23,7 @@ pub(super) fn spawn_early_tasks(events: &Arc<EventHub>, transport: &TcpTransport
     tasks
 }
 
-/// Spawns the background tasks that maintain the node's groups.
+/// Spawns the background tasks that maintain the node's groups. `collector` is the OpenTelemetry endpoint for traces, if any.
 pub(super) fn spawn_background(
     node: &NodeParts,
     config: &Config,
@@ -54,12 +54,15 @@ pub(super) fn spawn_background(
     tasks.spawn_boxed(crate::tasks::waiting_snapshots::report(Arc::clone(&host)));
     tasks.spawn_boxed(log_size::bound(host, log, events, config.snapshot_bytes));
     let gate = node.gate.clone();
+    // The address book lists where each node serves clients.
     tasks.spawn_boxed(async move { gate.backend().maintain_address_book().await });
     tasks.spawn_boxed(memory::watch(node.clone()));
     let interval = node.gate.settings().scrub_interval;
+    // The scrub checks the files of the key-value store for corruption.
     tasks.spawn_boxed(scrub::run(node.gate.backend().clone(), interval));
     // A restarted replica serves only after it has got a read index and applied its log up to it. `end_replays` requests that index.
     tasks.spawn_boxed(Arc::clone(node.gate.backend()).end_replays());
+    // This task compares the checksums of each group's members, to detect replicas that have diverged.
     tasks.spawn_boxed(corruption::watch(
         node.gate.clone(),
         config.corrupt_check_time,

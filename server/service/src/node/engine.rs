@@ -50,25 +50,26 @@ pub(super) fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares)
     engine
 }
 
-/// Starts the engine's host, and tells it which discarded replicas it must keep.
+/// Starts the engine, and makes it keep two kinds of replica that it would otherwise delete.
 pub(super) fn start_host(
     engine: EngineConfig,
     parts: Parts<KvMachine>,
     settings: &NodeSettings,
     records: &LocalRecords,
 ) -> Result<Arc<Host<KvMachine>>, StartError> {
-    // A group can be recovered by force after a lost quorum. A replica that the recovery has left out is an *outcast*.
-    // `keep_outcasts` makes the engine stop such a replica instead of deleting it.
+    // The first kind is an *outcast*: a replica that was left out when an operator forced its group to recover from a lost quorum. After
+    // `keep_outcasts`, the engine only stops such a replica. The call is made on a node that runs in place of an etcd member, and on one
+    // that is registered ("enrolled") in the cluster's metadata.
     let host = Arc::new(if settings.mode.member().is_some() {
-        // As in etcd, a wiped member does not rejoin by itself.
+        // The node runs in place of an etcd member. As in etcd, a member that has lost its data does not rejoin by itself.
         Host::start_without_rejoins(engine, parts)
             .inspect(|host| records.keep_outcasts(host.supervision()))?
     } else {
         Host::start(engine, parts)
             .inspect(|host| records.keep_outcasts_if_enrolled(host.supervision()))?
     });
-    // A replica that must be discarded may hold the last copy of a write. With exports enabled, the engine keeps that replica until
-    // its data is saved to a file.
+    // The second kind is a replica that must be discarded, but may hold the last copy of a write. With exports enabled, the engine keeps
+    // that replica until its data is saved to a file.
     host.supervision().enable_exports();
     Ok(host)
 }
@@ -77,8 +78,9 @@ pub(super) fn start_host(
 ///
 /// Clients may already wait at the port. etcd's clients treat an unknown group as a final error, which would end their watches.
 pub(super) async fn wait_for_groups(host: &Host<KvMachine>) {
-    // In each iteration of its loop, a shard responds to requests before it publishes its events. The first response may thus arrive
-    // before the events. The second response comes from a later iteration, which proves that the event hub has those events.
+    // Two status requests ensure that the event hub has the shards' first events. In each iteration of its loop, a shard responds to
+    // requests before it publishes its events. The first response may thus precede the events, but the second one comes from a later
+    // iteration.
     for _ in 0..2 {
         host.status(&[]).await;
     }
@@ -96,7 +98,7 @@ pub(super) async fn wait_for_groups(host: &Host<KvMachine>) {
     }
 }
 
-/// Returns the groups that have unapplied entries and are not halted.
+/// Returns the groups that have unapplied entries, except those whose replica has halted after a failure.
 async fn groups_with_unapplied_entries(host: &Host<KvMachine>) -> BTreeSet<GroupId> {
     let replicas = host.survey(&[]).await.into_iter();
     let behind = replicas.filter(|replica| replica.unapplied > 0 && !replica.is_halted);

@@ -56,10 +56,10 @@ pub enum NodeError {
     Collector(#[from] tonic::transport::Error),
     #[error("whether clients need certificates or tokens changes only with a restart")]
     NeedsRestart,
-    /// The directory (the group that lists all nodes) refuses the node, or has recorded another data directory for its id.
+    /// The cluster's metadata group refuses to register the node, or has recorded another data directory for the node's id.
     #[error("{0}")]
     Enrolment(String),
-    /// The bucket or its key file cannot be used.
+    /// The backup's bucket or its key file cannot be used.
     #[doc(hidden)]
     #[error("{0}")]
     Backup(String),

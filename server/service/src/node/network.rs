@@ -33,7 +33,7 @@ pub(super) fn api_certificates(
         .transpose()
 }
 
-/// Refuses an API that other machines can reach without certificates, unless `--insecure-clients` is set.
+/// Fails if other machines can reach the API without client certificates, unless `--insecure-clients` is set.
 pub(super) fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeError> {
     let requires_certificates = config
         .tls
@@ -50,6 +50,8 @@ pub(super) fn check_exposure(config: &Config, api: &Bound) -> Result<(), NodeErr
 }
 
 /// Opens the Raft port. The transport announces `api_address` to its peers.
+///
+/// `member` holds the additional settings of a node that runs in place of an etcd member. Any other node passes their defaults.
 pub(super) async fn bind_transport(
     config: &Config,
     member: &EtcdMember,

@@ -1,8 +1,6 @@
 //! Runs `backup keygen`, `verify`, `export` and `forget`. These subcommands need no running node.
 //!
-//! The backup bucket holds the groups' data, and the *records* of the cluster's *directory* (its metadata group). A *tenant* is the
-//! set of clients of one group. A restore moves the tenant to a new group, so the backups of one tenant can span several groups. A
-//! group is *live* until it is deleted.
+//! The backup bucket holds the groups' data, and the *records*, which are the cluster's metadata about its nodes and groups.
 
 use std::collections::BTreeSet;
 use std::io::BufWriter;
@@ -100,7 +98,7 @@ pub(super) async fn verify(args: VerifyArgs) -> Result<(), Failure> {
     while let Some(verdict) = source.reading(verdicts.next()).await {
         let (group, verdict) = verdict?;
         let errors: Vec<String> = verdict.errors.iter().map(ToString::to_string).collect();
-        // `complete` is the time up to which the bucket has all changes of the group.
+        // `complete` is the time up to which the bucket has all changes of the group. It matters only for a live (not deleted) group.
         let complete_until = verdict.complete.filter(|_| is_live(group));
         // Each node periodically uploads a backup heartbeat, which advances `complete_until` even for its idle groups. The group's
         // backup has therefore stopped if the next heartbeat after `complete_until` is overdue.
@@ -203,7 +201,7 @@ pub(crate) struct ForgetArgs {
     bucket: BucketArgs,
 }
 
-/// Runs `backup forget`, which erases all backups of a tenant.
+/// Runs `backup forget`, which erases all backups of a group, and of the earlier groups that it has replaced through restores.
 pub(super) async fn forget(args: ForgetArgs) -> Result<(), Failure> {
     let (group, bucket) = (args.group, args.bucket);
     if args.confirm.as_ref() != Some(&group) {

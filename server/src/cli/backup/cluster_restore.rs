@@ -1,7 +1,9 @@
 //! Runs `cluster restore`, which restores all groups of a continuous backup into a new cluster.
 //!
-//! The backup includes the old cluster's *directory*, its metadata group. The directory lists the *tenants*, each of which is the
-//! set of clients of one group. A *purged* group, whose data was erased after its deletion, is skipped.
+//! The backup includes the old cluster's *directory*, the metadata group that lists all groups. A *purged* group, whose data was erased
+//! after its deletion, is skipped.
+//!
+//! The help text speaks of *tenants*. A tenant is the set of clients of one group, and owns its name, certificates and settings.
 
 use clap::Args;
 use futures_util::StreamExt;

@@ -1,10 +1,9 @@
 //! Runs `backup list`, which shows the ranges of revisions that can be restored, and the gaps between them.
 //!
-//! The output has one entry for each timeline of each group. A timeline is a branch of the group's history. A quorum recovery, or a
-//! rollback of the nodes' volumes, starts a new timeline.
+//! The output has one entry for each *timeline* of each group. A timeline is a branch of the group's history. A new one starts when a
+//! group is forced to recover from a lost quorum, or when the nodes' volumes are rolled back.
 //!
-//! The *directory* is the cluster's metadata group. A *tenant* is the set of clients of one group. A restore replaces the tenant's
-//! group with a new one, and the sequence of a tenant's groups is its *lineage*. A group is *live* until it is deleted.
+//! The *directory* is the cluster's metadata group. Its id identifies the cluster in the bucket.
 
 use std::io::{IsTerminal, stdout};
 
@@ -41,13 +40,15 @@ pub(super) async fn list(args: ListArgs) -> Result<(), Failure> {
     // `TheOnlyOne`: unless `--directory` selects a cluster, the bucket must hold the backups of exactly one.
     let source =
         &Source::open("backup list", args.bucket.location()?, Fallback::TheOnlyOne).await?;
+    // A restore replaces a group with a new one. `lineage` returns the whole sequence of such groups.
+    // `source.tenants` holds the directory's records of all groups, as read from the bucket.
     let mut groups: Vec<GroupRecord> = match &args.group {
         Some(group) => source.lineage(group)?.to_vec(),
         None => source.tenants.groups().cloned().collect(),
     };
     // `work` runs the closure on a thread that may block.
     let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
-    // A deleted group is listed only if the bucket still has its folder.
+    // A deleted (not "live") group is listed only if the bucket still has its folder.
     groups.retain(|group| is_live(group) || ids_in_bucket.binary_search(&group.group_id).is_ok());
     if !args.json {
         print_line(&format!("directory {}", source.directory()))?;

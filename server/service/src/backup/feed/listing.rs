@@ -1,14 +1,13 @@
-//! Lists the bucket to find where a group's continuous backup resumes. The group's upload task (`Feed`) calls it.
+//! Lists the backup's object storage (the *bucket*) to find where a group's uploads resume.
 //!
-//! The bucket (the backup's object storage) stores a group as chains of objects. A chain starts with a full copy (a *base*), and
-//! continues with incremental uploads (*slices*). The group may add slices to the newest chain only if its own history includes that
-//! chain's content.
+//! The bucket stores a group as *chains* of objects: a full copy (a *base*), followed by incremental uploads (*slices*). The leader's
+//! upload task, a `Feed`, lasts for one Raft term. It calls `list` at its start, and again whenever the bucket may have changed. `list`
+//! compares the newest chain with the group's own history:
+//! - If the history includes the chain's content, the next slice continues the chain. The chain's end becomes the feed's *position*.
+//! - If the comparison is impossible, the next upload is a base.
+//! - If the two differ, the next upload is a base on a new *timeline*, which is a branch of the group's history in the bucket.
 //!
-//! If the two histories differ, the backup starts a new *timeline*, which is a new branch of history in the bucket. One cause is a
-//! *quorum recovery*, in which an operator makes a group continue without the members that it has lost.
-//!
-//! A feed belongs to one term of leadership. Its *position* is the end of the chain that its next slice continues. It uploads in
-//! *rounds*, which two loops run: the slice loop runs `SliceOnly` rounds, and the base loop runs `MayUploadBase` rounds.
+//! One cause of a difference is a *quorum recovery*, in which an operator makes a group continue without its lost members.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -26,14 +25,18 @@ use crate::backup::{QUORUM_TIMEOUT, Shipper};
 pub(super) enum Listing {
     /// The feed's timeline and position are set. The position is `None` if the next upload must be a base.
     Complete,
-    /// Nothing is set, because this replica may be stale or may not upload.
+    /// Nothing is set, because this replica may be stale, or is not allowed to upload.
     ReplicaNotReady,
-    /// Nothing is set, because the comparison needs a download of the whole chain. The base loop was woken to do that.
+    /// Nothing is set, because the comparison must download the whole chain. That work is left to the loop that uploads bases, which has
+    /// been woken.
     AwaitsBaseLoop,
 }
 
 impl Feed {
     /// Lists the bucket, and sets the timeline and the position at which uploads resume.
+    ///
+    /// `archive` is this cluster's part of the bucket, and `shipper` holds the node's backup state. `kind` says whether the calling
+    /// upload attempt (a *round*) may make transfers as large as a base.
     pub(super) fn list(
         &self,
         shipper: &Shipper,
@@ -58,7 +61,8 @@ impl Feed {
         // `unproven_end` is the last revision of a chain that may not belong to this group's history. No slice may continue it.
         let (timeline, position, unproven_end) = match descent {
             None => return Ok(Listing::ReplicaNotReady),
-            // The comparison must download the whole chain and merge ("join") its objects, which a `SliceOnly` round may not do.
+            // The comparison must download the whole chain and merge ("join") its objects. A `SliceOnly` round leaves that to the loop
+            // that uploads bases.
             Some(Descent::NeedsJoin) => {
                 self.slices_are_blocked.store(true, SeqCst);
                 self.wake_base_loop.notify_one();
@@ -81,11 +85,11 @@ impl Feed {
         Ok(Listing::Complete)
     }
 
-    /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale,
-    /// or may not upload.
+    /// Compares the group's history with the newest chain in the bucket. Returns `None` if this replica may be stale, or is not allowed
+    /// to upload.
     ///
-    /// A replica that seems to be behind the bucket may only be stale. It therefore requests a read index after the listing, and
-    /// compares again. That second comparison counts only if the replica has applied the read index. The rule prevents this sequence:
+    /// A replica that seems to be behind the bucket may only be stale. It therefore requests a read index, and compares again. That
+    /// second comparison counts only if the replica has applied the read index. The rule prevents this sequence:
     /// 1. A leader is deposed without noticing it.
     /// 2. Its successor uploads newer changes.
     /// 3. The old leader finds itself behind the bucket, and begins a newer timeline with older data.
@@ -98,7 +102,7 @@ impl Feed {
     ) -> Result<Option<Descent>, Error> {
         let host = &shipper.node.host;
         let compare = || -> Result<(Descent, Cut), Error> {
-            // A cut is a consistent view of the local replica.
+            // A cut is a consistent view of the local replica. This one has a digest (a checksum) for the comparison with the tip.
             let cut = host.machine().cut_with_digest(self.group, tip.revision());
             let cut = cut.map_err(|error| Error::Replica(error.into()))?;
             Ok((tip.descent(&cut)?, cut))

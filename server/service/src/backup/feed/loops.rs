@@ -1,4 +1,4 @@
-//! The loops that schedule the uploads and deletions of one group's backup.
+//! The loops that schedule the uploads and deletions of one group's backup. A `Feed` is the state that these loops share.
 //!
 //! A *round* uploads the group's new changes as a *slice*, and may also upload a full copy, a *base*. Two loops run the rounds, so that
 //! slices continue during a long base upload:
@@ -20,7 +20,7 @@ use crate::backup::{SECOND, Shipper, sleep_until_next_period};
 
 /// The pause after a base, as a multiple of the time that its upload took.
 const BASE_PAUSE_FACTOR: u32 = 10;
-/// The longest that the base loop pauses while no slice can be uploaded (`Feed::slices_are_blocked`), in backup intervals.
+/// Upper bound for the base loop's pause while slices cannot be uploaded without that loop, in backup intervals.
 const MAX_BLOCKED_PAUSE_INTERVALS: u32 = 8;
 /// The number of time slots into which a timer's period is divided. The timers of the groups in one slot fire together.
 const TIMER_SLOTS: u32 = 256;
@@ -69,8 +69,8 @@ impl Feed {
                 }
             };
             next_base_at = Instant::now() + pause;
-            // The sleep is capped, so that blocked slices do not wait for the whole pause. For other wake-ups, the check of
-            // `next_base_at` above enforces the remainder.
+            // The loop may wake before the pause ends, so that it can serve blocked slices early. For any other wake-up, the check of
+            // `next_base_at` above enforces the rest of the pause.
             sleep(pause.min(MAX_BLOCKED_PAUSE_INTERVALS * shipper.settings.interval)).await;
         }
     }
@@ -89,7 +89,8 @@ impl Feed {
             let is_unreadable = pruned.as_ref().is_err_and(Error::is_unreadable);
             // Pruning verifies the oldest base that it keeps. If that base is unreadable, a new base must be uploaded.
             self.has_failed_base.fetch_or(is_unreadable, SeqCst);
-            // The next listing detects missing objects, and a base that is due because of its age.
+            // The next round must list the group's objects again. It thus detects missing objects, and a base that is due because of its
+            // age.
             self.needs_listing.store(true, SeqCst);
             pruned
         };

@@ -1,7 +1,8 @@
-//! Runs one *round* of a group's backup, which uploads the group's new changes as a *slice*, and may upload a full copy, a *base*.
+//! Runs one *round* of a group's backup. A round uploads the group's new changes (a *slice*) to the backup's object storage (the
+//! *bucket*), and may also upload a full copy (a *base*).
 //!
-//! This part acquires the round's locks and permits, skips a round that has no work, and records the outcome. [`super::upload`] does
-//! the blocking work.
+//! This module acquires the round's locks and permits, skips a round that has no work, and records the outcome. [`super::upload`] does
+//! the blocking work. `Feed` is the group's upload state, and `Shipper` holds what all groups of the node share.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -13,14 +14,14 @@ use multiraft_server_backup::time::Time;
 use super::{Feed, Outcome, RoundKind, acquire};
 use crate::backup::{Shipper, Trigger};
 
-/// The size above which a group counts as large. Concurrent uploads of large groups have further limits: one for bases, and one for
-/// slices that are over two intervals late.
+/// The size above which a group counts as large. A large group needs an extra permit in two cases: for a round that may upload a base,
+/// and for a slice that is more than two backup intervals late.
 const LARGE_BYTES: u64 = 8 << 20;
 
 impl Feed {
     /// Runs one round: acquires its locks and permits, and then calls `upload` unless there is nothing to do.
     ///
-    /// The permits are acquired before the cut is taken, so a waiting group holds no memory.
+    /// The permits are acquired before `upload` reads the group's state, so a waiting group holds no memory.
     pub(super) async fn run_round(
         self: &Arc<Self>,
         shipper: &Arc<Shipper>,
@@ -40,20 +41,23 @@ impl Feed {
             }
             RoundKind::SliceOnly => None,
         };
+        // `progress` describes the last upload: `position` is where the backup ends, and `version` identifies the uploaded state. The
+        // group's version changes with each change of a key or a setting.
         let progress = Arc::clone(&self.progress).lock_owned().await;
         let (now, version) = (Time::now(), machine.version_now(self.group));
         let is_uploaded = progress.version.is_some() && progress.version == version;
         let is_idle = kind == RoundKind::SliceOnly && !self.has_work_due();
         match progress.position.filter(|_| is_uploaded) {
             Some(position) if is_idle => {
-                // The node periodically uploads a status object, its backup heartbeat. The next heartbeat will state ("claim") that
-                // this group's backup is complete up to now.
+                // The node periodically uploads a status object with one entry (a "claim") for each group. This claim states that the
+                // group's backup is complete up to `now`.
                 shipper.record_claim(position.claim(self.timeline(), now));
                 return Ok(Outcome::Shipped(position.revision));
             }
-            // The bucket has all changes, but the round has other work, such as a listing or a base.
+            // The bucket has all changes, but the round has other work, such as listing the bucket's objects or uploading a base.
             Some(_) => {}
-            // The bucket may lack changes. The lag counts from now, unless it began earlier.
+            // The bucket may lack changes. `marks` records since when the backup has been behind, and keeps an earlier time if it has
+            // one.
             None => self.marks.lock().note_behind(now),
         }
         let permits = (base_guard, large_permit, acquire(&shipper.uploads).await);

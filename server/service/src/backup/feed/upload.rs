@@ -1,10 +1,11 @@
-//! Uploads a *cut*, which is a consistent view of a group between two log entries. This code runs on a thread that may block.
+//! Uploads a group's state to the backup's object storage (the *bucket*). This code runs on a thread that may block.
 //!
-//! A group's backup is a *chain* of objects: one full copy (a *base*), followed by incremental uploads (*slices*). The *position* is
-//! the end of that chain. The changes between the position and the cut become the next slice. If no slice can continue the chain, the
-//! cut becomes the base of a new chain.
-//!
-//! A *shipment* is a cut with the metadata for its upload.
+//! A group's backup is a *chain* of objects: one full copy (a *base*), followed by incremental uploads (*slices*). The *position* is the
+//! end of that chain. Each call of `Feed::upload` is one *round*, with these steps:
+//! 1. It lists the bucket if necessary, to find the position.
+//! 2. It takes a *cut*, which is a consistent view of the group between two log entries. A `Shipment` is a cut with its metadata.
+//! 3. It uploads the changes between the position and the cut as the next slice.
+//! 4. It also uploads the cut as a base, if one is due or if no slice can continue the chain.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -20,8 +21,9 @@ use super::{Feed, Outcome, Progress, RoundKind};
 use crate::backup::{Shipper, Trigger};
 
 impl Feed {
-    /// The blocking part of a round. It lists the bucket if necessary, takes a cut, and uploads the next slice. If a base is due and
-    /// `kind` allows one, the same cut is also uploaded as a base.
+    /// Runs the steps of one round. If a base is needed but `kind` is `SliceOnly`, the round wakes the loop that uploads bases instead.
+    ///
+    /// `archive` is this cluster's part of the bucket, and `shipper` holds the node's backup state.
     pub(super) fn upload(
         &self,
         shipper: &Shipper,
@@ -31,7 +33,7 @@ impl Feed {
         trigger: Trigger,
     ) -> Result<Outcome, Error> {
         let is_beginning_chain = self.is_beginning_chain.load(SeqCst);
-        // The listing is postponed while the chain's first base is being uploaded.
+        // `is_beginning_chain` means that another round is still uploading the base of a new chain. The listing waits for that base.
         if !is_beginning_chain && self.take_listing_due(archive, progress.position) {
             let listing = self.list(shipper, archive, &mut progress, kind);
             // The next round repeats a listing that has failed or is incomplete.
@@ -95,7 +97,7 @@ impl Feed {
 
     /// Begins a new chain with a base, because no slice can continue the previous chain.
     ///
-    /// Later slices continue from the base's cut without waiting for its upload. Otherwise:
+    /// Later slices continue from the base's cut without waiting for its upload. If they waited, this could happen:
     /// 1. the upload takes longer than the group keeps its history;
     /// 2. the base's last revision is compacted before the upload ends;
     /// 3. another base is needed, and this repeats forever.
@@ -127,7 +129,9 @@ impl Feed {
         Ok(outcome)
     }
 
-    /// Takes a cut that continues from `position`, and adds the metadata for its upload. Returns `None` if `may_ship` rejects the cut.
+    /// Takes a cut that continues from `position`, and adds the metadata for its upload.
+    ///
+    /// Returns `None` if the cut must not be uploaded, for example because the leader has not applied an entry of its term yet.
     fn take_cut(
         &self,
         shipper: &Shipper,
@@ -146,8 +150,8 @@ impl Feed {
             return Ok(None);
         }
         let (time, (revision, _)) = (Time::now(), cut.end());
-        // The revision may have changed since the last sample in `marks`. Without a new sample, a restore would assume that the group
-        // had no change between that sample and the cut.
+        // `marks` holds samples of the group's revision over time, by which a restore finds the revision for a given time. The cut needs
+        // a sample of its own. Otherwise a restore would assume that nothing changed between the last sample and the cut.
         // `is_thinned` says whether samples were dropped to limit their number.
         let (marks, is_thinned) = {
             let mut marks = self.marks.lock();
@@ -185,6 +189,7 @@ impl Feed {
 
     /// Records that the group can be restored from the bucket up to the end of this shipment.
     fn on_shipped(&self, shipper: &Shipper, position: Position, shipment: &Shipment) {
+        // A claim is the group's entry in the status object that the node uploads periodically.
         shipper.record_claim(position.claim(shipment.timeline, shipment.time));
         self.marks
             .lock()

@@ -1,6 +1,7 @@
 //! Identifies a sender as one of its group's users, and checks the permissions for requests that do not go through the log.
 //!
-//! The users and their permissions are those of etcd's Auth API. Each group stores its own in its state machine.
+//! The users and their permissions are those of etcd's Auth API. Each group stores its own users in its state machine.
+//! `Gate` is the handle through which request handlers reach the groups.
 
 use multiraft_engine::types::GroupId;
 use multiraft_kv::auth::{Caller, Need};
@@ -26,7 +27,7 @@ impl<B: Backend> Gate<B> {
         }
         match self.backend.check_local(group) {
             Err(error) if error.is_absence() => return Err(error.into()),
-            // Only a missing replica prevents the lookup.
+            // The lookup needs only that this node has a replica (`is_absence` is false). Other errors are ignored.
             Ok(_) | Err(_) => {}
         }
         let look_up_caller = || {
@@ -36,9 +37,11 @@ impl<B: Backend> Gate<B> {
         self.retry_if_unknown_token(group, look_up_caller).await
     }
 
-    /// Looks up the identity or the permissions of a write's sender. The write is already charged to the rate limit.
-    /// Such lookups have their own threads. A lease renewal could otherwise wait behind a long read, such as an export, and come
-    /// too late.
+    /// Runs the query `ask`, which looks up the identity or the permissions of a write's sender. The query is not charged to the group's
+    /// rate limit, because the write already is.
+    ///
+    /// Such lookups have their own threads. A lease renewal could otherwise wait behind a long read, such as an export, and come too
+    /// late.
     pub(super) async fn look_up_sender<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -69,7 +72,8 @@ impl<B: Backend> Gate<B> {
         Ok(group)
     }
 
-    /// Checks the sender's permission for a read-only request, once the replica has caught up.
+    /// Checks the sender's permission for a read-only request. A restarted replica first catches up with its log, so that it does not use
+    /// outdated permissions.
     pub async fn check(
         &self,
         group: GroupId,
@@ -80,7 +84,7 @@ impl<B: Backend> Gate<B> {
         self.check_by_applied_rules(group, from, need).await
     }
 
-    /// Checks the sender's permission by the locally applied rules, however stale they are.
+    /// Checks the sender's permission against the users and roles in the local replica, however stale they are.
     pub(super) async fn check_by_applied_rules(
         &self,
         group: GroupId,

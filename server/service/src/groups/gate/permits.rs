@@ -43,7 +43,7 @@ impl<B: Backend> Gate<B> {
         bytes: usize,
     ) -> Result<Permit<'_>, BackendError> {
         let tenant = self.tenant(group);
-        // Senders that are not users of the group share the lane `Strangers`.
+        // In a group with a rate limit, senders that are not its users share the lane `Strangers`.
         let lane = match kind {
             _ if self.is_unknown_sender(&tenant, group, from) => Lane::Strangers,
             Kind::Write(_) | Kind::Get => Lane::Calls,

@@ -1,9 +1,12 @@
-//! Waits for read barriers, and runs queries on the local state machine.
+//! Waits until the local replica may serve a read, and runs queries on its state machine.
 //!
-//! A *read barrier* waits until the local replica has applied the group's log up to its read index.
+//! The main methods are:
+//! - `barrier` waits until the replica is recent enough. A linearizable *read barrier* waits until the read index is applied.
+//! - `ask` runs a query on a thread that may block. Its variants add the sender's credentials, or choose the lane.
+//! - `read_counted` runs a query whose response may be large. The response counts against the *response budget*, which bounds the memory
+//!   of responses that clients have not read yet.
 //!
-//! The methods whose names begin with `ask` run a query on a thread that may block. A query belongs to a *lane*, which is its group's
-//! queue for one kind of work. The *response budget* bounds the memory of responses that clients have not read yet.
+//! A *lane* is a group's queue for one kind of work, such as range reads or watches. Each lane has its own rate limit.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -22,13 +25,12 @@ use crate::groups::backend::Backend;
 use crate::groups::status::failed;
 
 impl<B: Backend> Gate<B> {
-    /// Waits for a read barrier, and returns the log index that the state must include to serve the read.
+    /// Waits until the replica may serve a read, and returns the log index that its state must include.
     ///
-    /// A linearizable read waits for all entries that were committed before the call.
-    /// A serializable read waits only until the replica has caught up once since its start. It falls back to the linearizable wait
-    /// in two cases:
-    /// - The replica's state was replaced meanwhile, so `is_current` is false.
-    /// - The name that the client has used may belong to another group by now, so `may_read_locally` is false.
+    /// A linearizable read waits for all entries that were committed before the call. A serializable read waits only until the replica
+    /// has caught up once since its start. It falls back to the linearizable wait in two cases:
+    /// - `is_current` is false: the replica's state was replaced meanwhile, and has not caught up again.
+    /// - `may_read_locally` is false: the client has chosen the group by a name that may have passed to another group.
     pub async fn barrier(&self, group: GroupId, is_serializable: bool) -> Result<Index, Status> {
         self.backend.catch_up(group).await?;
         if is_serializable {
@@ -59,8 +61,8 @@ impl<B: Backend> Gate<B> {
         ask: impl FnOnce(&KvMachine) -> Result<T, KvError> + Send + 'static,
     ) -> Result<T, Status> {
         let thread_permit = self.admission.store_reads.take((group, lane)).await;
-        // A request in any other lane has already waited for the rate limit in `ticket`. A second wait could queue it behind its
-        // own permit from `ticket`.
+        // Only these two lanes wait for the rate limit here. A request in any other lane has already waited when it was admitted
+        // (`Gate::ticket`). A second wait could queue the request behind the permit that it got there.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
@@ -159,7 +161,7 @@ impl<B: Backend> Gate<B> {
         self.read_in_lane(Lane::Background, group, from, read).await
     }
 
-    /// As [`Self::read_counted`], in the lane of a request's permit.
+    /// As [`Self::read_counted`], in the lane in which the request was admitted.
     pub(crate) async fn read_in_lane<T: Send + 'static>(
         &self,
         lane: Lane,
@@ -192,7 +194,7 @@ impl<B: Backend> Gate<B> {
                     is_client_waiting && partial.add(bytes)
                 };
                 match read(machine, from, &mut may_grow_by) {
-                    // The callback has stopped the read. `wanted` is the size to reserve for a retry, or `None` if no budget suffices.
+                    // The callback has stopped the read. `wanted` is the size to reserve for a retry, or `None` if it can never fit.
                     Err(KvError::Interrupted) => Ok(match partial.wanted() {
                         Some(bytes) => ReadAttempt::NeedsMemory(bytes),
                         None => ReadAttempt::TooLarge(partial.refusal()),

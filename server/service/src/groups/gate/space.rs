@@ -22,7 +22,7 @@ impl<B: Backend> Gate<B> {
         let has_reached_quota = is_at_quota(self.backend.machine().bytes_now(group), quota);
         has_reached_quota
             || self.lacks_disk(group)
-            // A "stop" forbids the group to grow. A member requests it when it is short of memory.
+            // `stop_of` is `Some` while a member is short of memory, and has therefore forbidden the group to grow.
             || self.admission.growth.stop_of(group).is_some()
     }
 

@@ -1,7 +1,11 @@
 //! Proposes a request to its group's log, and turns the outcome into a response.
 //!
-//! Before the proposal, the request must pass the group's rate limit and the check for space. Its sender is identified here, but the
-//! sender's permissions are checked when the entry is applied.
+//! `Gate::propose_unless` has these steps:
+//! 1. It waits for the group's rate limit (`ticket`), and checks that the group has space.
+//! 2. It identifies the sender. The sender's permissions are checked later, when the entry is applied.
+//! 3. It charges an expensive request for its estimated work.
+//! 4. It encodes the request as a *command*, the payload of a log entry, and proposes that command.
+//! 5. It converts the outcome of the applied command into the response.
 
 use multiraft_engine::host::Stage;
 use multiraft_engine::types::GroupId;
@@ -67,7 +71,7 @@ impl<B: Backend> Gate<B> {
         }
         let max_bytes = self.settings().max_request_bytes;
         let command = encode_within(caller, request, max_bytes).map_err(refused)?;
-        // Records the end of the admission stage in the request's timeline.
+        // The request's trace records that the admission checks end here.
         permit.stamp(&[Stage::Admission]);
         let propose = async |command| {
             let pending = PendingWrite::begin(self, group);
@@ -119,13 +123,13 @@ impl<B: Backend> Gate<B> {
         request: &command::Request,
         permit: &Permit<'_>,
     ) -> Result<ExpensivePermit, Status> {
-        // `reach` is the part of the request on which that cost depends. A cheap request has none.
+        // `reach` describes the part of the request on which the cost depends. It is `None` for a cheap request.
         let Some(reach) = self.backend.machine().reach(group, request) else {
             return Ok(None);
         };
         Box::pin(self.check_permission_before_charge(group, from, request)).await?;
-        // `PendingWrite` counts a write in the metrics. The estimate may wait for a read barrier, which fails with `Unavailable` in a
-        // group without a quorum. Only that error counts as a failed proposal.
+        // `PendingWrite` counts a write in the metrics, as pending and possibly as failed. Here only `Unavailable` counts as a failure:
+        // the estimate may need a read index, which a group without a quorum cannot give.
         let pending = PendingWrite::begin(self, group);
         let charged = Box::pin(self.charge_work(group, permit, &reach)).await;
         let error = charged.as_ref().err();

@@ -1,6 +1,4 @@
-//! Translates the engine's errors into those of the backend.
-//!
-//! The *directory* is the group that lists the cluster's nodes and groups. Its record shows whether a group exists on other nodes.
+//! Translates the Raft engine's errors into `BackendError`, which request handlers return to clients.
 
 use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::raft::effects::Refusal;
@@ -11,7 +9,9 @@ use super::HostBackend;
 use crate::error::BackendError;
 
 impl HostBackend {
-    /// Whether a group without a local replica exists on other nodes. The directory's record decides, if there is one.
+    /// Whether a group without a local replica exists on other nodes.
+    ///
+    /// The group's record in the cluster's metadata (`catalog`) decides. Without a record, the engine's past events decide.
     fn is_elsewhere(&self, group: GroupId) -> bool {
         let is_live_in_directory = self
             .catalog()
@@ -62,6 +62,7 @@ pub(super) fn propose_error(error: ProposeError) -> BackendError {
         ProposeError::DiskFull => BackendError::DiskFull,
         // The proposal's outcome is unknown, as it is after a timeout.
         ProposeError::Unknown => BackendError::Timeout,
+        // A node is "fenced" after its log or its store has failed.
         ProposeError::Fenced(_) => BackendError::Fenced,
         ProposeError::Stopped => BackendError::Stopped,
         error => BackendError::Unavailable(error.to_string()),

@@ -1,4 +1,5 @@
-//! The HTTP service of one connection. It translates a JSON request into gRPC, and passes each request to the dispatcher.
+//! The HTTP service of one connection. It passes each request to the `Dispatcher`, which runs the request's handler or forwards the
+//! request to another node. A JSON request is first translated into gRPC.
 //!
 //! A *tunnel* is a connection on which another node forwards the calls of many clients. It also carries that node's own calls, which go
 //! to the service for peers.
@@ -36,18 +37,19 @@ pub(super) struct Client<K> {
     pub group: Option<GroupId>,
     /// The kinds of request that the listen address serves.
     pub protocols: Protocols,
+    /// The connection's use of its limits, such as those on open calls and on request memory.
     pub usage: Arc<ConnectionUsage>,
     /// Limits the frames that are processed in one poll of the connection.
     pub batches: Arc<Batches>,
-    /// The client's certificate chain, which forwarded calls carry.
+    /// The client's certificate chain. It is sent along when this node forwards one of the client's calls.
     pub chain: Arc<[CertificateDer<'static>]>,
-    /// Whether the connection is a tunnel. Each request then comes from a different client, which the forwarder identifies.
+    /// Whether the connection is a tunnel. Each request then comes from a different client, which the forwarding node identifies.
     pub is_tunnel: bool,
 }
 
 impl<K> Client<K> {
-    /// Registers a new call in the budgets, and returns it with its client's address. A forwarded call is charged to the original
-    /// client's address, not to the peer's.
+    /// Counts a new call against its client's limits, and returns the call with the client's address. A call from a tunnel is charged to
+    /// the original client's address, not to that of the forwarding node.
     pub(super) fn open_call(
         &self,
         method: Method,

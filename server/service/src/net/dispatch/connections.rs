@@ -1,7 +1,8 @@
 //! Runs the HTTP connections of the API port, each in a task of its own, and closes those that must end.
 //!
-//! A connection comes from a client, or is a *tunnel*, on which another node forwards the calls of many clients. Each client's
-//! connection has a credit *balance*, and is not read while that balance is negative (see [`crate::admission::address`]).
+//! `serve` accepts the connections. `spawn_connection` sets up the limits of each one, and the conditions under which it is closed.
+//!
+//! A connection comes from a client, or is a *tunnel*, on which another node forwards the calls of many clients.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -126,8 +127,12 @@ fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(
     mut stopping: watch::Receiver<()>,
 ) {
     let limits = dispatcher.admission.limits;
-    // Five futures each complete when the connection must be closed: `certificate_invalid`, `port_closed`, `access_lost`,
-    // `revocation` and `monitor`. `close_signal`, below, combines them with the node's shutdown.
+    // The node closes the connection at its shutdown, or when one of five futures completes. `close_signal`, below, waits for all:
+    // - `certificate_invalid`: the client's certificate has expired, or is revoked.
+    // - `port_closed`: the port was dedicated to a group, and no longer serves it.
+    // - `access_lost`: the client has lost a right, or has stayed anonymous for too long.
+    // - `revocation`: the certificate was issued for the clients of one group (a tenant), and the tenant's access has ended.
+    // - `monitor`: the connection's use gives a reason, such as idleness.
     let certificate_invalid = listener.certificate_invalid(&connection);
     let port_closed = Box::pin(connection.options.closed());
     let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
@@ -151,11 +156,11 @@ fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(
     let is_tunnel = client.is_tunnel;
     if !is_tunnel {
         let tenants = Arc::clone(&dispatcher.admission.tenants);
-        // Received frames are charged to the connection's balance.
+        // Each received frame is charged to the connection's credit, `balance`. The connection is not read while that credit is negative
+        // (see `crate::admission::address`).
         connection.limit_frame_rate(Arc::clone(&client.usage.balance), tenants);
     }
     let access_lost = Arc::clone(&client.principal).access_lost();
-    // Completes when the client's certificate is revoked, if it was issued to a tenant (the clients of one group).
     let revocation = match (&dispatcher.forwarder, &connection.certificate) {
         (Some(forwarder), Some(certificate)) => forwarder.revocation(certificate),
         _ => None,

@@ -1,9 +1,7 @@
 //! Awaits the response to a dispatched request, enforces the client's deadline, and records the outcome.
 //!
-//! A call that another node can serve may end with a reset of its HTTP/2 stream (`REFUSED_STREAM`). The official gRPC libraries then
-//! retry it once on another connection.
-//!
-//! The outcome affects the connection's credit *balance*, which limits the work that no group's rate limit covers.
+//! If another node should serve the call, the future may reset the HTTP/2 stream with `REFUSED_STREAM` instead of responding. The
+//! official gRPC libraries then retry the call once on another connection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -24,23 +22,26 @@ use crate::telemetry::calls::{Call, code_in};
 
 /// A request in progress, which completes with its response.
 pub(super) struct ResponseFuture {
+    /// The future that produces the response.
     pub reply: Reply,
     /// Counts the call in the metrics.
     pub counted_call: Option<Call>,
-    /// The call's group and credentials. This cached lookup expires after the first poll, because both may change while the call
-    /// waits.
+    /// The call's group and credentials, which the dispatcher has looked up and cached for the handler. The cache expires after the first
+    /// poll, because the result of the lookup may change while the call waits.
     pub resolved: Option<Arc<ResolvedCall>>,
-    /// The call's reservations in its connection's budgets.
+    /// The call's share of its connection's limits, such as the memory for its request.
     pub reservations: Option<Arc<OpenCall>>,
     /// The client's deadline. The node enforces it too, because a lost connection may never deliver the cancellation.
     pub deadline: Option<Pin<Box<Sleep>>>,
     /// Whether the call belongs to multiraft's own Node API, which reports timeouts differently from etcd's API.
     pub is_node_api: bool,
-    /// How the call affects the connection's balance. An error code in the response overrides it.
+    /// The outcome to record if the call succeeds. After a failure, the response's error code decides the outcome.
+    ///
+    /// The outcome determines what the call costs its connection. Connections pay for the work that no group's rate limit covers.
     pub outcome: Outcome,
     /// Whether the call ends with `REFUSED_STREAM` without being run, because this node has failed and cannot forward it.
     pub is_refused_by_failed_node: bool,
-    /// Whether the call may still end with `REFUSED_STREAM` after it has started. The client then retries it on another connection.
+    /// Whether the client can safely retry the call even after its handler has started, so that `REFUSED_STREAM` is still allowed.
     pub is_retryable_once_started: bool,
 }
 
@@ -67,8 +68,9 @@ impl Future for ResponseFuture {
             }
             (Poll::Pending, None) => return Poll::Pending,
         };
-        // `ELSEWHERE` marks a call that had no effect, and that another node can serve. A refused stream makes the client's
-        // library retry it. Otherwise a client that balances over three endpoints would see every third write fail.
+        // The header `ELSEWHERE` marks a call that had no effect, and that another node can serve. A refused stream makes the client's
+        // library retry it. Otherwise a client that balances over three nodes, one of which cannot serve, would see every third write
+        // fail.
         if self.is_retryable_once_started && response.headers().contains_key(ELSEWHERE) {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }

@@ -38,7 +38,7 @@ pub(crate) struct Connection {
     pub from: SocketAddr,
     pub options: ListenOptions,
     pub certificate: Option<ClientCertificate>,
-    /// The bytes sent to the client since the last check of the connection's progress, which resets the counter.
+    /// The bytes sent to the client. The periodic check of the connection's progress reads this counter, and resets it.
     pub written: Arc<AtomicU64>,
     /// The client's certificate chain.
     pub chain: Arc<[CertificateDer<'static>]>,
@@ -142,6 +142,7 @@ impl Connection {
 }
 
 /// Logs a failed TLS handshake, at most once a second. A client that only connects and closes, as a probe does, is not logged.
+/// The field `refused` counts the failures since the last log line.
 fn log_refusal(from: SocketAddr, error: &io::Error) {
     static REFUSALS: LazyLock<Throttle> = LazyLock::new(Throttle::default);
     if let Some(error) = error.get_ref().and_then(|error| error.downcast_ref())

@@ -1,6 +1,7 @@
 //! Ends a watch stream with a status from which the client can tell how to resume.
 //!
-//! The stream's *binding* ties it to the name by which the client chose the group. It *breaks* if the group is renamed or deleted.
+//! A `Session` serves one stream. Its `binding` holds the name by which the client chose the group. The binding is *broken* once the
+//! group is renamed or deleted.
 
 use tonic::{Code, Status};
 
@@ -9,17 +10,17 @@ use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Session<B> {
-    /// Ends a stream that needs a leader, once its group has been without a leader for too long.
+    /// Ends the stream if its client requires a leader, and the group has been without one for too long.
     pub(super) async fn check_leader(&mut self) -> Result<(), Ended> {
         let backend = self.gate.backend();
         let lacks_leader = self.needs_leader && !backend.has_leader(self.group);
-        // `check_news` fails if the replica is cut off from new writes. `run` handles that case through `Gate::wait_for_eviction`, so a
-        // missing leader counts here only while `check_news` succeeds.
+        // `check_news` fails if the replica no longer receives the group's new writes. `Session::run` has a separate timer that ends the
+        // stream in that case, so only a missing leader counts as a failure here.
         let leader_check = match backend.check_news(self.group) {
             Ok(()) if lacks_leader => Err(BackendError::NoLeader),
             Ok(()) | Err(_) => Ok(()),
         };
-        // `look` records the result, and returns the error only once the outage has lasted too long.
+        // `outage` measures how long the check has been failing. Its method `look` returns the error only once that time is too long.
         match self.outage.look(leader_check) {
             Ok(()) => Ok(()),
             Err(error) => self.end(error.into()).await,
@@ -55,7 +56,7 @@ impl<B: Backend> Session<B> {
         {
             let mut response = self.response(id, self.newest);
             (response.canceled, response.cancel_reason) = (true, reason.to_owned());
-            // Some clients watch again from this revision. Revision 1 is not in the future of any group.
+            // Some clients watch again from this revision, so it must not be a future revision. Every group has reached revision 1.
             response.compact_revision = 1;
             self.send(response).await?;
         }

@@ -1,10 +1,14 @@
-//! Reads the group's history for the active watchers of one stream, from memory or from the store.
+//! Reads a group's past changes for the watchers of one stream, from memory or from the store on disk.
 //!
-//! A watcher's `next` is the first revision that it still needs. A watcher is *active* after the group's dispatcher has found a change
-//! in its range. The *position* is the last revision that the dispatcher has examined, and no later event is sent.
+//! The stream's main loop calls `send_events` in each iteration. A change reaches a watcher in these steps:
+//! 1. The group's *dispatcher* compares the changed keys of each revision with the watched ranges. The last revision that it has compared
+//!    is the *position*. No later event is sent.
+//! 2. A watcher with a change in its range becomes *active*. Its field `next` is the first revision that it still needs.
+//! 3. This module reads the changes from `next` on, in chunks of a bounded size, and sends them as events.
+//! 4. A watcher that has all events up to the position is no longer active, and waits for the dispatcher again.
 //!
 //! The *response budget* (`Gate::answers`) bounds the memory of responses that clients have not read yet. While it is exhausted, the
-//! session sleeps and retries.
+//! stream sleeps and retries.
 
 use std::time::Duration;
 
@@ -18,8 +22,8 @@ use crate::admission::{Cost, Lane};
 use crate::api::etcd::watch::{CHUNK_BYTES, ranges};
 use crate::groups::backend::Backend;
 
-/// The number of copies of a change that exist while it is encoded: the change and its encoding. A read from the store checks the
-/// budget for both. Otherwise a session could repeat a read whose result the budget then has no room to encode.
+/// The number of copies of a change that exist while it is encoded: the change and its encoding. A read from the store requires room in
+/// the budget for both. With room for only one, the read would succeed and the encoding would fail, again and again.
 const ENCODING_COPIES: usize = 2;
 /// Upper bound for the random delay of a session whose group has exhausted its response budget.
 const MAX_BUDGET_BACKOFF: Duration = Duration::from_secs(1);
@@ -33,12 +37,13 @@ enum HistoryRead {
 }
 
 impl<B: Backend> Session<B> {
-    /// Sends one chunk of events to the watchers that are most behind, and one to those that are least behind. The second chunk keeps
-    /// a long catch-up from holding back the other watchers.
+    /// Sends one chunk of events to the watchers that are most behind, and one to those that are least behind. The second chunk keeps a
+    /// long catch-up from holding back the other watchers.
     ///
-    /// Returns whether more events are ready. The result is false if the watchers need revisions that the replica does not have yet,
-    /// which happens after its state was replaced by an older one. The session then waits until the log brings those revisions.
+    /// Returns whether more events are ready to be sent. Watchers can be behind although no event is ready: after the replica's state was
+    /// replaced by an older one, they must wait until the replica has applied the missing revisions.
     pub(super) async fn send_events(&mut self) -> Result<bool, Ended> {
+        // `refresh` fetches the position and the newly active watchers from the dispatcher.
         self.refresh().await?;
         let (position, mut has_advanced) = (self.position, false);
         // `active(first, last)` lists the active watchers whose `next` is in `first..=last`, in ascending order of `next`.
@@ -60,6 +65,7 @@ impl<B: Backend> Session<B> {
             }
         }
         let is_behind = self.has_active_between(i64::MIN, position);
+        // A client's progress request is answered once all watchers have reached the revision in `progress_request`.
         let is_progress_due = self
             .progress_request
             .is_some_and(|revision| revision <= position);
@@ -80,8 +86,9 @@ impl<B: Backend> Session<B> {
     ///
     /// Returns false only if the replica does not have revision `from` yet, so that an immediate retry would be useless.
     async fn send_from(&mut self, from: i64) -> Result<bool, Ended> {
-        // A new watcher that starts at a past revision needs the *compaction check*: it must be cancelled if that revision is
-        // compacted. Any other watcher may continue with compacted changes, as long as they are still in memory.
+        // Compacted changes can stay in memory for a while, and a running watcher may still receive them. A new watcher may not: it must
+        // be cancelled if its start revision is compacted. A read with the *compaction check* therefore refuses compacted changes even if
+        // they are in memory.
         let needs_compaction_check = self
             .watchers
             .active(from, from)
@@ -154,6 +161,7 @@ impl<B: Backend> Session<B> {
             watched_ranges.insert(watcher.filter.range(), ());
             watcher_count += 1;
         }
+        // `pay` charges the work for these watchers to the group's rate limit, and waits for that limit.
         self.pay(Cost::of_waking(watcher_count)).await;
         let read = move |machine: &KvMachine| {
             let (mut bytes, mut fits_budget) = (0, true);

@@ -1,6 +1,6 @@
 //! Sends progress notifications, which tell a client that its watchers have all events up to a revision.
 //!
-//! That revision is the *position*: the last revision that the group's dispatcher has compared with the watched ranges.
+//! That revision is `self.position`: the last revision whose changes have been compared with the watched ranges.
 
 use tokio::time::Instant;
 
@@ -10,7 +10,7 @@ use crate::api::etcd::watch::watchers::Watcher;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Session<B> {
-    /// Sends the requested progress notification, if all watchers have reached the position.
+    /// Answers the client's progress request, if all watchers have reached `self.position`. Otherwise the request stays pending.
     pub(super) async fn respond_to_progress_request(&mut self) -> Result<(), Ended> {
         let is_synced = |watcher: &Watcher| watcher.is_at(self.position) || watcher.has_ended();
         let synced_count = self
@@ -18,7 +18,7 @@ impl<B: Backend> Session<B> {
             .iter()
             .take_while(|(_, watcher)| is_synced(watcher))
             .count();
-        // `of_looking` is the cost of checking this number of watchers.
+        // `pay` charges the cost of checking this number of watchers to the group's rate limit, and waits for that limit.
         self.pay(Cost::of_looking(synced_count)).await;
         if synced_count < self.watchers.len() {
             return Ok(());
@@ -30,6 +30,7 @@ impl<B: Backend> Session<B> {
     /// Sends a progress notification to each idle watcher that has requested periodic ones.
     pub(super) async fn send_progress(&mut self) -> Result<(), Ended> {
         self.pay(Cost::of_looking(self.watchers.len())).await;
+        // `refresh` updates `self.position`.
         self.refresh().await?;
         let (now, interval) = (Instant::now(), self.gate.settings().watch_progress_interval);
         let is_idle = |watcher: &Watcher| {

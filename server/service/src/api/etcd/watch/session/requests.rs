@@ -10,6 +10,7 @@ use crate::api::etcd::watch::watchers::Watcher;
 use crate::groups::backend::Backend;
 
 impl<B: Backend> Session<B> {
+    /// Charges one request to the group's rate limit, and handles it.
     pub(super) async fn on_request(&mut self, request: WatchRequest) -> Result<(), Ended> {
         self.pay(Cost::of_message(request.encoded_len())).await;
         match request.request_union {
@@ -25,6 +26,7 @@ impl<B: Backend> Session<B> {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 self.update_newest().await?;
+                // The notification is sent later, once all watchers have reached the group's current revision, `newest`.
                 self.progress_request = Some(self.newest);
                 Ok(())
             }
@@ -32,11 +34,13 @@ impl<B: Backend> Session<B> {
         }
     }
 
+    /// Creates a watcher, and responds with its id. A refusal is a response with both `created` and `canceled` set.
     pub(super) async fn create(&mut self, request: WatchCreateRequest) -> Result<(), Ended> {
         self.update_newest().await?;
         let wanted_id = request.watch_id;
         let mut watcher = Watcher::new(&request, self.newest);
-        // Reserve the watcher's memory. If that fails, `accounting` stays `None`, and `check_watcher` refuses the watcher.
+        // `accounting` holds the watcher's event counter and its memory reservation. If no memory is left, the field stays `None`, and
+        // `check_watcher` refuses the watcher.
         let reservation = self
             .gate
             .tenants()
@@ -47,10 +51,10 @@ impl<B: Backend> Session<B> {
                 reservation,
             )
         });
-        // `next` is negative only if the client has requested a negative start revision.
+        // `next` is the first revision that the watcher needs. It is negative only if the client has requested a negative start revision.
         let has_valid_start = watcher.next >= 0;
         let refusal = match self.read_permission_refusal(&watcher).await? {
-            // A missing permission is reported first, unless the start is invalid, which `check_watcher` reports.
+            // The order of precedence is: an invalid start, a missing permission, and then the other errors of `check_watcher`.
             Some(refusal) if has_valid_start => Some(refusal),
             _ => self.check_watcher(wanted_id, &watcher).err(),
         };
