@@ -3,10 +3,11 @@
 //! `Message` cannot gain variants: it was released as an exhaustive enum, and a peer closes a connection on an unknown kind. Newer
 //! messages therefore reuse existing variants, in ways that an earlier release ignores or refuses.
 //!
-//! The table below lists the newer messages, and [`Rpc`] documents the purpose of each. It uses these terms:
+//! The table below lists the newer messages, and [`Rpc`] documents the purpose of each. The table uses these terms:
 //!
 //! - A *history* is a summary of a replica's log. Replicas compare their histories to check that their logs have the same origin.
-//! - A *barrier* is the group's commit index, as a joining replica requests it. That replica votes only for candidates that reach it.
+//! - A *barrier* is the commit index that a joining replica requests from the leader. The replica has no log yet, so it uses the barrier
+//!   to refuse its vote to candidates that lack committed entries.
 //! - A *nonce* is a random number in a request. The response repeats it, so that the requester can recognise that response.
 //! - A *report* is the sender's membership, its applied index, and optionally its history. The history travels as an
 //!   [optional field](super::notes) of the membership, which an earlier release skips.
@@ -14,14 +15,14 @@
 //! | `Rpc` | Sent as this `Message` | What a node of an earlier release does with it |
 //! |---|---|---|
 //! | `HistoryRequest` | `RequestVote` in term 0, with the nonce as its last index | It refuses the vote. |
-//! | `HistoryUnsupported` | A refusal of that vote, which repeats the nonce | It sends this in response to a `HistoryRequest`. |
+//! | `HistoryUnsupported` | `RequestVoteResponse` that repeats the nonce | Only such a node sends it: it is the refusal of that vote. |
 //! | `HistoryResponse`, `CommitNotice`, `RemovalNotice` | `Removed`, with a report | It ignores a report that lists it as a member. |
 //! | `BarrierRequest` | `ReadIndex` in term 0, with the nonce as its request number | As a leader, it treats this as a read. |
-//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It sends this in response to a `BarrierRequest`. |
-//! | `WakeUp`, `MembershipRequest` | `AmIMember` | It restarts the timers of an idle group, and responds only to a non-member. |
+//! | `BarrierResponse` | `ReadIndexResponse` with that nonce | It sends this too, as its response to that read. |
+//! | `WakeUp`, `MembershipRequest` | `AmIMember` | It wakes its idle replica, and responds only if the sender is no member. |
 //! | `LeadershipOffer`, `LeadershipRequest` | `WantLeadership` | As a follower, it ignores this. |
-//! | `Join` of a node that still waits for its `BarrierResponse` | `Join` in term 0 | It ignores the term. |
-//! | `StaleTerm` | An accepted append that ends at index 0 | It adopts the term. |
+//! | `Join` of a node that still waits for its `BarrierResponse` | `Join` in term 0 | It handles this as any other `Join`. |
+//! | `StaleTerm` | `AppendEntriesResponse` that accepts index 0 | It adopts the term. |
 //!
 //! Some messages share a wire form, so `decode` cannot tell which of them was sent. The core's handler for the decoded message
 //! therefore covers all meanings of that form:
@@ -29,7 +30,7 @@
 //! - `WakeUp` arrives as `MembershipRequest`.
 //! - `LeadershipOffer` arrives as `LeadershipRequest`.
 //! - `StaleTerm` arrives as `AppendEntriesResponse`.
-//! - A report arrives as `HistoryResponse` if it has a history, and otherwise as `RemovalNotice`.
+//! - Each of the three messages with a report arrives as `HistoryResponse` if it has a history, and otherwise as `RemovalNotice`.
 
 use std::sync::Arc;
 
@@ -235,8 +236,8 @@ fn history_request(nonce: u64) -> Message {
         last_index: Index(nonce),
         last_term: Term::ZERO,
         transfer: false,
-        // `configuration` is normally the index of the candidate's last applied configuration change. An earlier release responds to a
-        // candidate with a wiped disk (a new incarnation) only if this index is above its own. The highest index thus ensures a response.
+        // `configuration` is normally the index of the candidate's last applied configuration change. A node of an earlier release
+        // ignores a candidate whose disk was wiped, unless this index is above the node's own. The maximum thus ensures a response.
         configuration: Index(u64::MAX),
     })
 }
@@ -299,7 +300,7 @@ fn encode_report(report: Report, queued: Option<&Effects>) -> Message {
 }
 
 impl Message {
-    /// Whether the message can wake a quiesced replica, which is idle and runs no election timer.
+    /// Whether the message may be a `WakeUp`. That message restarts the election timer of a quiesced (idle) replica.
     ///
     /// The sender might never repeat the message. A transport that drops it must therefore close the connection, so that the receiver
     /// notices the loss.

@@ -18,7 +18,8 @@
 //! These extensions of Raft appear in this file:
 //!
 //! - A **witness** is a voter that stores only entry headers. All other voters are voters **with data**.
-//! - Each group has a **preferred leader**, so that the leaders spread evenly over the nodes ([`super::extensions::placement`]).
+//! - Each group has a **preferred leader**: the voter that should lead, so that the leaders of all groups spread evenly over the nodes
+//!   ([`super::extensions::placement`]).
 //! - A **quorum recovery** lets an operator shrink a group that has lost its quorum to the members that remain, which are the
 //!   **survivors** ([`super::extensions::recovery`]).
 
@@ -41,9 +42,9 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// The time for which appends to witnesses wait for a lagging voter. The actual wait is between one and two times this value.
+/// The time for which appends to witnesses wait for a slow voter with data. The actual wait is between one and two times this value.
 ///
-/// A witness stores no payload, so it cannot pass an entry on. It is therefore sent an entry only after the voters with data have it.
+/// A witness stores no payload, so it cannot pass an entry on. The leader therefore sends each entry to the voters with data first.
 pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
@@ -58,8 +59,8 @@ pub struct Leader {
     /// The incarnations that peers have reported, but that the membership does not record yet. An incarnation is the random id of a
     /// node's data directory, which reveals a wiped disk.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
-    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. A voter
-    /// that has not reached the older sample is lagging, so appends to witnesses do not wait for it.
+    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. Appends to
+    /// witnesses stop waiting for a voter whose log has not reached the older sample.
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
     pub(super) join_rounds: BTreeMap<NodeId, JoinRound>,
@@ -71,8 +72,8 @@ pub struct Leader {
     pub(super) survivors: Option<BTreeSet<NodeId>>,
     /// The target of the leadership transfer in progress.
     pub(super) transferee: Option<NodeId>,
-    /// A copy of `transferee` if that node has requested the transfer itself, in order to spread the leaders. Only the preferred leader
-    /// and the node in `offered_to` may make that request.
+    /// Equal to `transferee` if the target has requested the transfer itself, in order to spread the leaders over the nodes. Only the
+    /// preferred leader and the node in `offered_to` may make that request.
     pub(super) preferred_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
@@ -90,17 +91,17 @@ pub struct Leader {
     pub(super) timeout_now_sent: bool,
     /// The voter that was the first to acknowledge the last entry or heartbeat round. It is used to choose `spare`.
     pub(super) fastest_voter: Option<NodeId>,
-    /// The follower that the current quorum does not need, and whose messages may therefore be delayed. See
+    /// The follower that the current quorum does not need. Messages to it may therefore be delayed. See
     /// [`super::extensions::spare_follower`].
     pub(super) spare: Option<NodeId>,
     /// Ticks since heartbeats were last due.
     heartbeat_elapsed: u32,
     /// The log's last index when heartbeats were last due.
     last_at_heartbeat: Index,
-    /// The consecutive ticks for which appends have replaced heartbeats.
+    /// The number of consecutive ticks for which heartbeats were skipped, because the peers received appends instead.
     skipped_heartbeat_ticks: u32,
-    /// The index and size of each unapplied proposal. Their total size is limited. A proposal therefore reserves its bytes before it
-    /// is appended (`reserve_bytes`), and the reservation gets its index afterwards (`assign_reservation`).
+    /// The index and size of each unapplied proposal. The total size is limited, so a proposal is added in two steps. `reserve_bytes`
+    /// checks and counts its size before it is appended. `assign_reservation` records it here afterwards, when its index is known.
     reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.
     reserved_bytes: usize,
@@ -169,8 +170,8 @@ impl Group {
             recent_last_indexes: [Index::ZERO; 2],
             join_rounds: BTreeMap::new(),
             pending_rejoin: None,
-            // Any entry may be a configuration change, so the next change waits until the whole log is applied. That includes
-            // the empty entry of this term. Until that entry commits, an earlier leader's uncommitted change could still win.
+            // Any entry may be a configuration change, so the next change waits until the whole log is applied. It also waits for the
+            // empty entry of this term: until that entry commits, another node could be elected and commit an earlier leader's change.
             pending_conf_change: last.next(),
             survivors: None,
             transferee: None,
@@ -193,15 +194,15 @@ impl Group {
         self.log.stage(term, EntryKind::Noop, Bytes::new());
         self.role = Role::Leader(Box::new(leader));
         self.update_is_leaving();
-        self.election.campaigns_first = false; // a preferred leader campaigns before the others only until it has led once
+        self.election.campaigns_first = false; // the preferred leader of a new group campaigns at once, but only until it has led
         // A replica that has transferred the leadership away does not ask for it back. Winning an election lifts that restriction.
         self.clear_transfer_record();
         self.reset_election_timer();
         self.set_leader(Some(self.node));
     }
 
-    /// Sets `is_leaving` if the pending configuration change removes this leader's vote, and the settings make it step down then.
-    /// A change is *pending* from its append until it is applied, which is when it takes effect.
+    /// Sets `is_leaving` if an unapplied configuration change removes this leader's vote, and the setting `on_removal` makes such a
+    /// leader step down. A change takes effect when it is applied, and is *pending* until then.
     fn update_is_leaving(&mut self) {
         let pending = self.pending_configuration();
         let loses_vote = pending.is_some_and(|(_, next)| !next.votes(self.node));

@@ -1,7 +1,8 @@
 //! Proposals: client commands and configuration changes on their way into the log (Raft §5.3).
 //!
 //! A leader appends a proposal, and a follower forwards it to the leader (thesis §6.2). The proposer learns the entry's index and
-//! term at once. The proposal has succeeded only when an entry of that term is applied at that index.
+//! term as soon as it is appended. A later leader may still replace that entry, so the proposal has succeeded only when an entry of
+//! that term is applied at that index.
 //!
 //! Each proposal has a *request number* (`request`), which its proposer chooses, and which the outcome repeats.
 
@@ -152,12 +153,13 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// A change can be conditional: its `expected` index must equal `membership.index`, the index of the last applied change.
+    /// A change can be conditional: it then applies only if its `expected` index equals `membership.index`, the index of the last applied
+    /// change.
     ///
-    /// A peer that requests its own removal may have lost its log ([`super::extensions::quarantine`]). It does not know the index of
-    /// the last change then, and sends a recent commit index as `expected`. The request must pass if no change has followed that commit
-    /// index, so a higher `expected` is lowered to `membership.index`. For example, `expected` 90 passes if the last change is at index
-    /// 70. It fails if the last change is at index 95.
+    /// The condition is weaker for a peer that requests its own removal: no change may have been applied after `expected`. Such a peer may
+    /// have lost its log ([`super::extensions::quarantine`]), so it knows only a recent commit index, and not the index of the last
+    /// change. The leader therefore lowers `expected` to `membership.index`. For example, `expected` 90 passes if the last change is at
+    /// index 70, and fails if it is at index 95.
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -208,8 +210,8 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            // A replica that is still joining the group has no log. If it asks for its own removal, it uses this index as `expected`:
-            // see `on_forwarded_conf_change`.
+            // A replica that is still joining the group has no log, so it remembers the highest index that a leader has reported. It sends
+            // that index as `expected` if it later asks for its own removal: see `on_forwarded_conf_change`.
             self.lifecycle.record_leader_index_if_joining(index);
         }
         for offset in 0..u64::from(count) {

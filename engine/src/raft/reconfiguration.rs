@@ -12,7 +12,8 @@
 //! - A **quorum recovery** shrinks a group that has lost its quorum to the members that an operator has named, its **survivors**. The
 //!   field `leader.survivors` is set only during a recovery.
 //! - A joining replica has an empty log, so it could help to elect a candidate that lacks committed entries. It therefore votes only after
-//!   it has obtained a **barrier**: the group's commit index, confirmed by a quorum. It refuses candidates that are behind that index.
+//!   the leader has *issued* it a **barrier**: the group's commit index, confirmed by a quorum. It refuses candidates that are behind
+//!   that index.
 
 use std::sync::Arc;
 
@@ -57,13 +58,14 @@ impl Group {
     /// Appends a configuration change, and returns its index. An error means that nothing was appended.
     ///
     /// If the change is not allowed now, an empty command is appended in its place. The proposer, which may be a follower, thus learns
-    /// the outcome from the entry at the returned index.
+    /// the outcome when the returned index is applied: an empty command there means that the change was refused.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.change_refusal(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
-        // A change that adds a member also records the leader's incarnation (the id of its data directory), if the group lacks it.
+        // The membership records each member's *incarnation*, the random id of its data directory, which reveals a wiped disk. If the
+        // leader's own is still missing, a change that adds a member records it too.
         let payload = self.with_own_incarnation(change).encode();
         let index = self.append_proposal(EntryKind::ConfChange, payload)?;
         let next = self.membership.changed(change, index);
@@ -137,7 +139,8 @@ impl Group {
             return None;
         }
         let next = next.configuration();
-        // A barrier needs a quorum, so the group would be stuck if every quorum needed a voter that still waits for its barrier.
+        // A new voter takes part only once it has a barrier, and issuing a barrier needs a quorum. The group would thus be stuck if no
+        // quorum could form without the voters that still wait for a barrier.
         if !self.can_issue_barriers_for(&next) {
             return Some("a quorum would need voters that may lack both the log and a barrier");
         }
@@ -225,8 +228,8 @@ impl Group {
                 tracing::warn!(group = %self.id, %index, %reason, "configuration change without effect");
             }
         }
-        // A joining node announces its *format*, the version of the state machine's commands that it supports. Its join continues
-        // once a change has recorded that format.
+        // A node's *format* is the version of the state machine's commands that it supports, and the membership records it. A joining
+        // node waits for the change that records its format.
         if change.formats.contains_key(&self.node) {
             self.continue_join();
         }
@@ -234,7 +237,7 @@ impl Group {
 
     /// Adopts a new membership. A leader also updates its peers, and by default steps down if it has lost its vote (thesis §4.2.2).
     pub(super) fn set_membership(&mut self, mut membership: Membership) {
-        // A membership also identifies the group's initial members (`founders`). That record is carried over if the new one lacks it.
+        // A membership also records the group's initial members (`founders`). A new membership without that record inherits it.
         membership.keep_founders_of(&self.membership);
         self.configuration = Arc::new(membership.configuration());
         if self.configuration.contains(self.node) {
@@ -244,8 +247,8 @@ impl Group {
         // added again may get a snapshot from before its removal. That replica then applies the later changes from the log.
         self.applied_conf_index = membership.index;
         self.membership = Arc::new(membership);
-        self.format.retry_ticks = 0; // if this node's format is still unrecorded, it may be announced again at once
-        self.wake_removed_peers(); // a quiesced (idle) peer runs no timers, and a removed one would get no later message to wake it
+        self.format.retry_ticks = 0; // if the membership still lacks this node's format, the node may announce it again at once
+        self.wake_removed_peers(); // the peers of an idle group pause their timers, and a removed peer gets no later message
         let last = self.log.last();
         let Role::Leader(leader) = &mut self.role else {
             return;
@@ -293,8 +296,10 @@ impl Group {
         };
         // `ConfChange::default()` is the empty change, which ends the joint configuration.
         //
-        // `append_conf_change` appends an empty command in place of a refused change. To avoid that, two checks of `change_refusal`
-        // also run here: no change is pending, and new voters can get their barriers. A quorum recovery skips the second check.
+        // A refused change would cost an empty command in the log (`append_conf_change`). Two checks of `change_refusal` therefore run
+        // here in advance:
+        // - No other change is pending.
+        // - New voters can get their barriers. A quorum recovery skips this check.
         let can_issue_barriers = || {
             let next = self
                 .membership

@@ -1,7 +1,8 @@
 //! The leader's side of log replication: sending appends, handling responses, and committing entries (Raft §5.3, §5.4).
 //!
-//! An input only records what each peer needs ([`Wanted`]). [`Group::send_appends`] composes the messages once per batch of inputs.
-//! Many proposals, acknowledgements and commits thus result in one append for each peer.
+//! The handler of an input sends no append. It only *schedules* one, and [`Group::send_appends`] composes the messages once per batch of
+//! inputs. Many proposals, acknowledgements and commits thus result in one append for each peer. A scheduled `Wanted::Entries` is sent
+//! only if the peer lacks entries, and a `Wanted::Append` is sent even if it is empty.
 //!
 //! This file sends the appends, and handles the responses. A peer's *window* limits its unacknowledged appends. A *witness* is a voter
 //! that stores only entry headers and cannot lead.

@@ -1,8 +1,8 @@
 //! The node's budget of disk space for log entries that only lagging peers need. All event loops ("shards") of a node share it.
 //!
-//! A leader delays the compaction of entries that a lagging peer still needs. A peer that is installing a snapshot could otherwise
-//! need the next snapshot at once. These entries are the group's **backlog**. When the backlogs of all groups exceed the budget, some
-//! groups compact anyway, and their peers get a snapshot. See `docs/internals/state.md#entries-for-peers`.
+//! A leader delays the compaction of entries that a lagging peer still needs. These entries are the group's **backlog**. Without a
+//! backlog, a peer that has just installed one snapshot could need the next one at once. When the backlogs of all groups exceed the
+//! budget, some groups compact anyway, and their peers get a snapshot. See `docs/internals/state.md#entries-for-peers`.
 //!
 //! The budget depends on the **snapshot threshold**, the log size at which a group takes a snapshot.
 

@@ -7,27 +7,27 @@
 //!    group's state (its data in the state machine) and snapshots.
 //! 4. The callers that have asked this node to leave the group (`Leave`) get their responses.
 //!
-//! The group cannot be created here again before step 4. Otherwise the result of an old write or task could be taken for a result
-//! of the new replica. After a crash between steps 2 and 4, the log has no replica, and the next startup deletes the remaining
-//! data.
+//! The group cannot be created here again before step 4. Otherwise the result of an old write or task could be mistaken for a result
+//! of the new replica. If the node crashes between steps 2 and 4, its next startup deletes the remaining data.
 //!
 //! The module `steps` runs these four steps, and `records` uses the record afterwards. This file answers queries about the deletions
-//! in progress, which the shard tracks in three fields:
+//! in progress. A group moves through three fields of the shard:
 //!
-//! - `turn.scheduled_removals` has the group before step 1. `turn` holds the data that all replicas of the shard share.
-//! - `removing` has it from step 1 to step 4.
-//! - `left_groups` has it afterwards.
+//! - It is in `turn.scheduled_removals` before step 1. `turn` holds the data that all replicas of the shard share.
+//! - It is in `removing` from step 1 to step 4.
+//! - Its record is in `left_groups` afterwards.
 //!
 //! # Before and after a deletion
 //!
 //! A replica that may hold the last copy of a write is *exported* before step 1: the node saves its data to a file.
-//! One example is an *outcast*: its group has lost its quorum, and an operator has continued the group without it (module `outcasts`).
+//! One example is an *outcast*: a replica that an operator has left out when recovering a group that had lost its quorum (module
+//! `outcasts`).
 //!
 //! A replica is usually deleted because it has left its group. It is also deleted if the group cannot trust its data, for example
 //! after a disk was replaced. In that case a *rejoin* follows step 4: a new, empty replica is created, and asks to join the group.
 //!
-//! An *orphan snapshot* is one that arrived while the group had no replica here. The module `orphans` deletes such snapshots, and a
-//! rejoin waits for that too.
+//! An *orphan snapshot* is one that arrived while the group had no replica here. The module `orphans` deletes such snapshots. A
+//! rejoin also waits for that deletion, which would otherwise destroy the new replica's snapshots.
 
 mod orphans;
 mod outcasts;
@@ -113,7 +113,7 @@ impl<P, R> Shard<P, R> {
     /// Whether an earlier replica of the group is being deleted, or will be after its export. A new replica must not be created
     /// meanwhile, because the deletion would also destroy its files.
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
-        // An exporting replica that will rejoin does not count as being removed, so that a request to join its group is not refused.
+        // A replica that is exported before a rejoin is exempt, so that the node still accepts a request to join this group.
         let will_rejoin =
             (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
         let phase = self.phase_of(group);

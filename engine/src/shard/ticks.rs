@@ -1,7 +1,7 @@
 //! Decides which replicas receive ticks, so that idle groups cost no CPU time.
 //!
-//! A **shard** is an event loop that runs the replicas of many groups. Their shared state is the `Turn`, and `turn.ticks` is the
-//! number of the current tick. A replica's Raft implementation, its **core**, measures time in ticks.
+//! A **shard** is an event loop that runs the replicas of many groups. The parameter `turn` holds the data that these replicas share,
+//! and `turn.ticks` is the number of the current tick. A replica's Raft implementation, its **core**, measures time in ticks.
 //!
 //! Each replica is in one of three modes:
 //!

@@ -57,8 +57,8 @@ impl Claim {
 
     /// Records that the file is complete, and releases the claimed bytes that were not written.
     ///
-    /// The loan for a peer's snapshot keeps `growth_bytes` claimed. The state machine's own files grow by that much when it installs
-    /// the snapshot.
+    /// One exception is the loan for a snapshot that was received from a peer. Installing that snapshot will enlarge the state machine's
+    /// own files by `growth_bytes`, so that many bytes stay claimed.
     pub fn on_finished(&self) {
         self.account.ledger.lock().claims.update(self.id, |record| {
             record.unwritten_bytes = record.loan.map_or(0, |loan| loan.growth_bytes);

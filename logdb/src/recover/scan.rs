@@ -32,8 +32,8 @@ pub(crate) struct Scan {
     pub(crate) last_sequence: u64,
     /// The oldest segment that the log still needs.
     pub(crate) oldest: SegmentId,
-    /// Whether the last batch has items. Only the header of a later batch can prove that such a batch was durable, so the log must
-    /// append an empty batch after it.
+    /// Whether the last batch has items. The log must then append an empty batch, because only the header of a later batch can prove to a
+    /// future recovery that a batch was durable.
     pub(crate) is_tail_unproven: bool,
     /// Segments before `oldest`, which the log no longer needs.
     pub(crate) dead: Vec<SegmentId>,

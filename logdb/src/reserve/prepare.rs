@@ -6,11 +6,17 @@
 //! - A *spare* is a file of a segment's size. It is either new, or *recycled* from a *retired* segment, which the log no longer needs.
 //!   Spares beyond the first are optional, and are deleted as soon as other work needs their space.
 //!
-//! A new file is created as `new.tmp`, and renamed once its length is synced. The *account* tracks the disk's free space, and grants
-//! it by priority.
+//! A new file is created as `new.tmp`, and renamed once its length is synced.
 //!
-//! The background thread normally does this work in advance (`make_files`). The writer does it only if no suitable file is ready
-//! (`take_next`).
+//! `Reserve` owns these files. Its background thread normally makes them in advance (`make_files`). The writer takes the prepared
+//! segment when the active one is full (`take_next`), and makes a file itself only if no suitable one is ready. The two threads share:
+//!
+//! - `queue`, which holds the prepared segment. Its lock is never held during I/O.
+//! - `pool`, which holds the spares. Its lock is held while files are made.
+//!
+//! `account` tracks the disk's free space. Each kind of work has a `Priority`, and a lower priority must leave more space free. The
+//! priorities used here are, from low to high: `Spare` for optional files, `Entries` for the usual files, and `Accepted`, which may use
+//! all free space.
 
 use std::io;
 
@@ -52,8 +58,8 @@ impl Reserve {
     }
 
     /// Prepares segment `id` on the writer's thread, because no suitable file is ready. `too_small` is the prepared file, if any, which
-    /// becomes a spare or is deleted. The new file may use the last free bytes of the disk, because the batch that waits for it
-    /// was already accepted and blocks all later ones.
+    /// becomes a spare or is deleted. The new file may use the last free bytes of the disk, because the log has already accepted
+    /// the write that waits for the file, and that write blocks all later ones.
     fn prepare_for_writer(
         &self,
         pool: &mut FilePool,
@@ -101,11 +107,17 @@ impl Reserve {
 
     /// Allocates a file of `bytes` under the name [`TMP`]. That space is claimed in the account during the allocation.
     fn create_tmp(&self, bytes: u64) -> io::Result<()> {
-        let _claim = self.account.claim(Priority::Accepted, bytes)?; // this priority may use all free space
+        let _claim = self.account.claim(Priority::Accepted, bytes)?;
         self.disk.allocate(TMP, bytes).map(drop)
     }
 
-    /// Recycles the retired segments, prepares the next segment if it is missing, and creates at most one spare.
+    /// Recycles the retired segments, prepares the next segment if it is missing, and creates at most one spare. The result tells the
+    /// background thread what remains to do:
+    ///
+    /// - `Growing`: This call has created a spare, and the next call may create another.
+    /// - `NoSpace`: A file is missing, and the disk has no space for it.
+    /// - `Optional`: The required files exist. Further spares come and go with the free space, which needs periodic checks.
+    /// - `Complete`: The required files exist, and no further spares are configured.
     pub(super) fn make_files(&self, pool: &mut FilePool) -> io::Result<PoolStatus> {
         self.recycle_retired(pool)?;
         self.account.measure();
@@ -123,7 +135,7 @@ impl Reserve {
             self.account.measure();
         }
         let is_space_needed = self.delete_extra_spares(pool)?;
-        // `preallocated` is the configured number of spares. `Growing` means that this call creates one more.
+        // `preallocated` is the configured number of spares.
         let status = match pool.spares.len() {
             count if count < self.preallocated && !fits(Priority::Entries) => PoolStatus::NoSpace,
             0 => PoolStatus::Growing, // the first spare is required, and `preallocated` is at least 1
@@ -151,7 +163,8 @@ impl Reserve {
 
     /// Deletes all spares but one if other work needs disk space. Returns whether other work needs it.
     fn delete_extra_spares(&self, pool: &mut FilePool) -> io::Result<bool> {
-        // `should_free_space` returns true if free space is low, or if a request for space was refused since its last call.
+        // Space is needed if little is free, or if the account has refused a request since the last check. `pool.refusals` remembers the
+        // account's count of refusals at that check.
         let is_space_needed = self.account.should_free_space(&mut pool.refusals);
         while is_space_needed && let [_required, .., last] = &pool.spares[..] {
             self.disk.remove(last).or_else(ignore_missing)?;

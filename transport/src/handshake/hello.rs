@@ -4,9 +4,11 @@
 //! hello: "MRFT" | u16 major | u16 minor | u64 cluster | u32 from | u32 to | u64 incarnation
 //!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
 //! ```
-//! `from` and `to` are node ids. The *incarnation* is the random id of the sender's data on disk. It changes if the disk is wiped.
+//! All integers are little-endian. `major` and `minor` are the protocol version, and `from` and `to` are node ids. The *incarnation* is
+//! the random id of the sender's data on disk. It changes if the disk is wiped.
 //!
 //! `kind` is the connection's purpose. An *introduction* asks the peer to dial back, and an *inquiry* is one request with its response.
+//! The highest bit of `kind` is a separate flag, `HAS_SECRET`.
 
 use bytes::{Buf, BufMut};
 use tokio::io::AsyncReadExt;

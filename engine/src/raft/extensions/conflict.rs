@@ -3,15 +3,18 @@
 //! A group that is bootstrapped twice, or restored from old disks, can have two logs that contradict each other: two histories.
 //! Replicas detect that by exchanging short summaries of their logs ([`super::lineage`]). A replica sends its membership with its summary.
 //!
-//! A peer with another history is a **rival**, and a replica has a **conflict** while it has rivals. The replica ignores a rival's
-//! messages, and requests its summary again in each election timeout. The conflict is kept in memory only. The replica still votes
-//! for peers that share its own history, so that history serves clients again as soon as a quorum of its replicas is back.
+//! A peer with another history is a **rival**, and a replica has a **conflict** while it has rivals. During a conflict:
+//!
+//! - The replica ignores the Raft messages of its rivals, and requests their summaries again in each election timeout.
+//! - It still votes for peers that share its own history. Those replicas thus serve clients again as soon as a quorum of them is up.
+//!
+//! The conflict is kept in memory only. Its further effects depend on the situation:
 //!
 //! | A replica with rivals | When |
 //! |---|---|
 //! | Keeps serving | Its own history has a leader. |
-//! | Does not lead | The other history takes precedence (`Group::yields_to_other_history`). |
-//! | Stops serving | It has no leader, and expects none (`Group::is_stopped_by_conflict`). |
+//! | Does not lead | The other history takes precedence, for example because a quorum of it lists this node as a member. |
+//! | Stops serving | It has no leader, and is unlikely to get one. |
 //! | Is deleted, and joins the other history | It has stopped serving, the rivals are a quorum, and its log has no client command. |
 //!
 //! A conflict begins in `Group::on_rival`, and ends when its last rival is removed (`remove_rival`) or falls silent (`tick_conflict`).
@@ -90,9 +93,9 @@ impl Group {
 
     /// Whether the sender is a rival that does not lead, and this replica has no leader. `theirs` is the sender's summary.
     ///
-    /// `Group::on_history_summary` normally compares uncommitted entries only if they are a leader's, because all others may still be
-    /// replaced. In a leaderless conflict, it treats the log with the later last term like a leader's, because that log could win an
-    /// election. Without this exception:
+    /// The result changes how `Group::on_history_summary` compares the two logs. That comparison normally ignores the uncommitted entries
+    /// of a replica that does not lead, because they may still be replaced. In a leaderless conflict, it includes those of the log whose
+    /// last term is later, because that log could win an election. Without this exception:
     ///
     /// 1. A leader's uncommitted entries contradict a replica's committed ones. The two become rivals, and the leader steps down.
     /// 2. The next comparison ignores those uncommitted entries, so both replicas drop the conflict.
@@ -108,11 +111,12 @@ impl Group {
     /// Whether the sender remains a rival although its summary (`theirs`) shows no conflict.
     ///
     /// Summaries can miss a conflict that an append has revealed. For example, this replica has committed entry 20 of term 1. The
-    /// sender, as the leader of term 2, then sends another entry 20: the *contradicting entry*. `append_term` is 2 in this example.
+    /// sender, as the leader of term 2, then sends a different entry 20. That is the *contradicting entry*, and `append_term` is 2.
     ///
-    /// The sender remains a rival while it is in `append_term`. In a later term, it remains one if all of these hold:
+    /// The sender remains a rival for the rest of `append_term`. Afterwards, it remains one while this replica's vote could make it the
+    /// leader with that entry again. That is the case if all of these hold:
     ///
-    /// - The sender does not lead.
+    /// - The sender does not lead at present.
     /// - The sender would win this replica's vote, because this replica's last entry has a term below `append_term`.
     /// - The sender may still have the contradicting entry.
     pub(in crate::raft) fn is_still_contradicting(
@@ -125,14 +129,15 @@ impl Group {
         };
         let (their_commit_index, _) = theirs.commit;
         let has_committed_less = their_commit_index < self.log.commit();
-        // A log that ends in `append_term` may have the contradicting entry. So may a log that ends in a later term, with newer entries
-        // after it. If a later last term ended the conflict, two rivals B and C with that entry could lead in turn for ever:
+        // The sender may still have the contradicting entry in two cases:
+        // - Its log ends in `append_term`.
+        // - Its log ends in a later term, and it has committed less than this replica. Once it has committed as much, both logs have
+        //   committed the index of that entry, and the summaries reveal any difference there.
+        //
+        // Without the second case, two rivals B and C that have the entry could lead in turn for ever:
         // 1. B leads, and appends an entry of its new term to C's log.
         // 2. C's log ends in a later term, so this replica drops C as a rival, and votes for it.
         // 3. C leads, and does the same for B.
-        //
-        // This doubt ends once the rival has committed as much as this replica. The index of the contradicting entry is then committed
-        // in both logs, so the comparison of the summaries covers it.
         let may_still_have_entry = theirs.last_term() == append_term
             || (theirs.last_term() > append_term && has_committed_less);
         let would_win_vote = self.log.last_term() < append_term;
@@ -142,9 +147,9 @@ impl Group {
 
     /// Records the sender as a rival. The replica stops following it, and steps down if the other history takes precedence.
     pub(in crate::raft) fn on_rival(&mut self, sender: Sender, membership: Membership) {
-        // Unrelated nodes are ignored, because one could report a membership in which it alone is the quorum. Members and the leader
-        // are related. If the group lets any node join (`Joins::Open`), a node is related too if it reports the same initial
-        // members (*founders*).
+        // An unrelated node is ignored, because it could report a membership in which it alone is the quorum. These nodes are related:
+        // - The members, and the leader.
+        // - A node that reports the same initial members (*founders*), if the group lets any node join (`Joins::Open`).
         let is_related = self.configuration.contains(sender.node)
             || self.leader == Some(sender.node)
             || (self.limits.joins == Joins::Open

@@ -35,9 +35,9 @@ impl Group {
         let Role::Leader(leader) = &mut self.role else {
             return;
         };
-        // After a leadership transfer, this replica must not ask for the leadership back. It therefore records the term of the transfer
-        // in `transferred_away_in`. Two kinds of transfer are not recorded:
-        // - The target has requested the transfer, in order to spread the leaders over the nodes (`preferred_transferee` is set).
+        // A replica may ask for the leadership in order to spread the leaders over the nodes. That request must not undo a transfer, so the
+        // replica records the term of the transfer in `transferred_away_in`. Two kinds of transfer are not recorded:
+        // - The target has made such a request itself (`preferred_transferee` is set).
         // - This replica has had to give up the leadership, because it cannot apply entries.
         let has_transferred_leadership = leader.timeout_now_sent
             && leader.transferee.is_some()

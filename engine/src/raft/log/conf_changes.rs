@@ -2,6 +2,9 @@
 //!
 //! A restart loads only the terms of the stored entries, and so does not show which ones are configuration changes. These entries are
 //! **unscanned** until [`RaftLog::scan_for_conf_changes`] has read them, or they are applied.
+//!
+//! `conf_changes` lists the changes that are known so far. The scan has read up to `scan.last_scanned`, and stops at `scan.end`, the last
+//! entry from before the restart.
 
 use super::RaftLog;
 use crate::block::{Block, EntryKind};

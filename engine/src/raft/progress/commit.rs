@@ -1,4 +1,10 @@
-//! The commit index that a peer was sent, and the one that its clients wait for. Both decide whether a commit needs an extra append.
+//! Decides whether a leader must send a peer an extra append, only to announce a new commit index.
+//!
+//! The commit index normally travels with the next append or heartbeat. That is too late for a client that waits at the peer's node, after
+//! the peer has forwarded its proposal or read. `Progress` therefore tracks two indexes for each peer:
+//!
+//! - `sent_commit` is the highest commit index that the peer was sent.
+//! - `client_awaited_commit` is the commit index that the peer's clients wait for.
 
 use super::Progress;
 use crate::types::Index;

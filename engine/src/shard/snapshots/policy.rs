@@ -1,13 +1,19 @@
 //! Decides when a replica saves its state, and how. `maybe_save` is the entry point.
 //!
-//! A **save** makes the state durable, so that the log can be compacted. It is either a **snapshot**, which writes a file, or a **flush**
-//! of a state machine that persists its own state.
+//! A **save** makes the state machine's state durable, so that the log can be compacted. There are two kinds:
 //!
-//! A state that becomes corrupt must be rebuilt from a snapshot. A replica that saves by flushes gets that snapshot from a peer. A
-//! replica that has no such peer, or cannot flush, keeps a snapshot file of its own for this purpose. That file is its **fallback**.
+//! - A **snapshot** writes a copy of the whole state to a file.
+//! - A **flush** makes the state durable in the state machine's own storage. It is possible only if that state survives a restart.
 //!
-//! The **apply stage** is the worker that runs the state machine. `log.applying()` is the last index that was **submitted** to it. `turn`
-//! holds the state that all replicas of one event loop share, such as the settings.
+//! A corrupt state must be rebuilt from a snapshot, so the peers decide which kind a replica uses:
+//!
+//! - If another voter stores the data, that voter can send the snapshot. The replica then flushes if it can.
+//! - A replica that has no such peer, or cannot flush, keeps a snapshot file of its own. That file is its **fallback**.
+//!
+//! A leader also writes a snapshot when a lagging peer needs one.
+//!
+//! An entry is **submitted** once it is queued for the state machine, and `log.applying()` is the last such index. A new save covers all
+//! submitted entries. `turn` holds the data that all replicas of one event loop share, such as the settings.
 
 use crate::shard::Shard;
 use crate::shard::replica::Replica;
@@ -22,11 +28,13 @@ impl<P, R> Replica<P, R> {
     pub(in crate::shard) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
         let is_compaction_due = self.is_compaction_due(turn);
         let submitted_index = self.raft.log().applying();
+        // The lowest index that a snapshot must cover to help a waiting peer, or zero if no peer waits.
         let min_index_for_peer = self.snapshots.min_index_for_peer;
-        // A snapshot for a peer is due if the newest one is too old for that peer, and a new one would be recent enough.
+        // A snapshot for that peer is due if the newest snapshot (`snapshots.index()`) is too old, and a new one would be recent enough.
         let is_peer_snapshot_due =
             self.snapshots.index() < min_index_for_peer && min_index_for_peer <= submitted_index;
         let is_save_due = is_compaction_due || is_peer_snapshot_due || self.lacks_fallback();
+        // `savable_index` is `None` while no save can start, for example because another one is running.
         if !is_save_due || self.savable_index(turn).is_none() {
             return;
         }
@@ -40,8 +48,9 @@ impl<P, R> Replica<P, R> {
             if self.reserve_for_transfer(turn) {
                 return self.start_reserved_snapshot(turn);
             }
+            // The reservation has failed. The request is kept only for a peer that has responded recently.
             if !self.live_peer_needs_snapshot(LIVE_PEER_ELECTION_TIMEOUTS) {
-                self.snapshots.min_index_for_peer = Index::ZERO; // drops a silent peer's request; Raft renews it when the peer responds
+                self.snapshots.min_index_for_peer = Index::ZERO; // Raft repeats the request when the peer responds again
             }
         }
         // No snapshot for a peer has started, so the replica saves for its own needs: by a flush if it can, and else by a new fallback.
@@ -56,18 +65,19 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether nothing could rebuild this replica's state: no other voter has data, and the log is compacted beyond the newest snapshot.
+    /// Whether the replica needs a fallback, and has no usable one. It needs one if no other voter has the data. A snapshot is usable only
+    /// while the log still has all entries after it.
     fn lacks_fallback(&self) -> bool {
         self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
     }
 
-    /// Starts to write the file from which the replica can rebuild its state. Returns false if there is no disk space, or if no
-    /// snapshot can start now.
+    /// Starts to write a new fallback. Returns false if there is no disk space, or if no snapshot can start now.
     pub(in crate::shard) fn start_fallback_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
+        // The purpose decides how much disk space must be free for the file.
         let purpose = if self.lacks_fallback() {
-            Purpose::NewFallback // the log is compacted already, so the file frees no space, and is written only if space is ample
+            Purpose::NewFallback // needs ample space: the log is compacted already, so the file frees nothing
         } else {
-            Purpose::Fallback // the file lets the replica compact its log and delete the previous file
+            Purpose::Fallback // needs less space: the file lets the replica compact its log and delete the previous file
         };
         let is_reserved =
             self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
@@ -78,6 +88,7 @@ impl<P, R> Replica<P, R> {
     }
 
     /// Flushes a persistent state as a last resort, when a compaction is due but no new fallback could be started. Without this flush:
+    ///
     /// 1. The disk has no space for another copy of the state.
     /// 2. The log grows until the disk is full.
     /// 3. Deleting data does not help, because the log still cannot be compacted.
@@ -86,8 +97,9 @@ impl<P, R> Replica<P, R> {
     /// when the disk is almost full.
     fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // The disk counts as almost full when less than `margin`, usually 256 MiB, is left for client writes (`Puts`). `account` tracks
-        // the free space. A `floor` is the space that one kind of work must leave free: usually 576 MiB for `Spare`, 320 MiB for `Puts`.
+        // `account` tracks the node's free disk space. A `floor` is the space that one kind of work must leave free: usually 320 MiB for
+        // client writes (`Puts`), and 576 MiB for unused files (`Spare`). The disk counts as almost full when client writes have less
+        // room left than the difference, 256 MiB.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         let is_disk_almost_full = || !account.fits(Priority::Puts, margin);
         if turn.is_state_persistent && (self.lacks_fallback() || is_disk_almost_full()) {
@@ -95,7 +107,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Counts bytes that were submitted to the apply stage, and starts a save if one is now due.
+    /// Counts bytes that were submitted to the state machine, and starts a save if one is now due.
     pub(in crate::shard) fn on_bytes_submitted(&mut self, turn: &mut Turn<P, R>, bytes: usize) {
         self.snapshots.bytes_since_save += bytes as u64;
         self.maybe_save(turn);
@@ -104,7 +116,7 @@ impl<P, R> Replica<P, R> {
     /// Whether the log should be compacted: on request, because it is long, or to get rid of an unreadable entry.
     fn is_compaction_due(&self, turn: &Turn<P, R>) -> bool {
         let submitted_index = self.raft.log().applying();
-        let durable_index = self.snapshots.durable_index();
+        let durable_index = self.snapshots.durable_index(); // the last index that a save covers
         let bytes_since_save = self.snapshots.bytes_since_save;
         let entries_since_save = submitted_index.0.saturating_sub(durable_index.0);
         let is_log_long = entries_since_save >= turn.config.snapshot_entries
@@ -131,7 +143,7 @@ impl<P, R> Replica<P, R> {
         others.any(|&id| id != self.raft.node() && configuration.may_lead(id))
     }
 
-    /// Whether the state needs no snapshot file: it survives a restart, and a peer can replace it.
+    /// Whether the replica saves by flushes, and keeps no fallback: its state survives a restart, and a peer can replace that state.
     pub(in crate::shard) fn saves_by_flush(&self, turn: &Turn<P, R>) -> bool {
         turn.is_state_persistent && self.has_other_data_voter()
     }

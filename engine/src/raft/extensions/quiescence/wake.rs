@@ -1,21 +1,22 @@
 //! The end of a quiescence: the inputs that wake an idle replica, and the `WakeUp` messages that it sends to its peers.
 //!
 //! An idle group *quiesces*: its leader sends `Quiesce` and pauses its heartbeats, and the followers suspend their election timers. The
-//! quiescence times out after `Limits::rest_ticks`. The core passes each input to `Group::wake_for`, which may end it earlier.
+//! quiescence times out after `Limits::rest_ticks`. The replica passes each input to `Group::wake_for`, which may end it earlier.
 //!
-//! Without heartbeats, a failure needs another signal. `failover.rs` covers the death of the leader. These are the other failures:
+//! Without heartbeats, a failure needs another signal. `failover.rs` covers the failure of the leader's node. The table lists the
+//! other cases. `PeerDown` is the input that reports a lost connection to a node.
 //!
 //! | Failure | Reaction |
 //! |---|---|
 //! | A leader steps down, is deleted, or removes a peer. | The leader sends a `WakeUp` to each affected peer. |
 //! | A node's log fails while its connections stay open. | Each of the node's replicas sends a `WakeUp` to its peers. |
-//! | A follower's node fails. | The input `PeerDown` wakes the leader. Until then, the leader assumes that the node is up. |
+//! | A follower's node fails. | `PeerDown` wakes the leader. Until then, the leader assumes that the node is up. |
 //! | A voter returns after the group has quiesced without it. | The leader wakes at its pre-vote, or when its node connects. |
 //! | A `Quiesce` message is lost. | That follower's election timer expires, and its pre-vote wakes the leader. |
 //! | A process hangs while its connections stay open. | A replica wakes at its next request, or when the quiescence times out. |
 //!
-//! A `WakeUp` is not repeated, because it cannot be lost unnoticed. The transport's queue and the receiver's inbox both accept it even
-//! when they are full. It therefore arrives after the last `Quiesce`, unless the connection closes, which also wakes the follower.
+//! A `WakeUp` is sent only once. The transport's queue and the receiver's inbox both accept it even when they are full, so it arrives, in
+//! order, after any earlier `Quiesce`. It is lost only if the connection closes, and that also wakes the follower.
 
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
@@ -59,7 +60,7 @@ impl Group {
     pub(in crate::raft) fn wake(&mut self, leader_to_wake: Option<NodeId>) {
         self.quiescence.idle_ticks = 0;
         if let Role::Leader(leader) = &mut self.role {
-            leader.reads.on_activity();
+            leader.reads.on_activity(); // postpones the next quiescence
         }
         let was_quiesced = std::mem::take(&mut self.quiescence.remaining_ticks) > 0;
         if was_quiesced && let Some(leader) = leader_to_wake.filter(|&leader| leader != self.node) {
@@ -75,7 +76,7 @@ impl Group {
 
     /// Wakes the leader when a disconnected peer's node connects. The leader sends heartbeats until that peer responds.
     ///
-    /// A voter whose disk was wiped may know no current member, so it could not wake the leader with a pre-vote.
+    /// The leader cannot wait for the peer's pre-vote instead: a voter whose disk was wiped may know no current member to send it to.
     pub(crate) fn on_peer_up(&mut self, node: NodeId) {
         if let Role::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&node)
@@ -129,7 +130,7 @@ impl Group {
 
 /// Whether a follower that this input wakes should send a `WakeUp` to its leader.
 ///
-/// It should, except in two cases:
+/// The follower sends one, except in two cases:
 ///
 /// - The input is a `PeerDown`, so the leader is unreachable.
 /// - The input is a message from the leader other than `WakeUp`, which shows that the leader is awake. A `WakeUp` does not show that,

@@ -1,16 +1,19 @@
 //! The rules by which a replica accepts a **removal notice**: a peer's report of a membership that lacks the replica.
 //!
-//! `on_membership_report` checks each report, and records the accepted ones. The replica is deleted when a quorum has sent notices.
+//! Peers send such reports, for example, when the replica requests their membership. `on_membership_report` checks each report, and
+//! records the accepted ones. The replica is deleted when a quorum has sent notices.
 //!
 //! A notice may be outdated. For example, the replica is removed at index 10 and added again at index 20, but the sender has applied
 //! only index 15. The replica therefore ignores a sender that has not applied the last configuration change in the replica's own log.
-//! That check suffices, because a replica must have the change that added it before it acknowledges any later entry.
+//! That check suffices: a replica that has acknowledged any entry after index 20 also has the change at index 20 in its log.
 //!
 //! Three kinds of replica have special rules:
 //!
 //! - A **joining** replica is new to the group, and has no log yet.
-//! - A **wiped** replica has lost its disk. The group still lists its node, but with another **incarnation** (id of the data directory).
-//! - A **quarantined** replica may have lost votes or entries, and has asked for its own removal.
+//! - A **wiped** replica has lost its disk. A node's **incarnation** is the random id of its data directory, so the group still lists
+//!   this node with the incarnation of the lost disk (`has_other_incarnation`).
+//! - A **quarantined** replica may have lost votes or entries. It asks for its own removal, in order to join again. `is_joining` is true
+//!   for it too.
 
 use std::collections::BTreeMap;
 
@@ -39,17 +42,18 @@ impl Group {
         if !is_known_sender && !self.is_wiped_founder_of(membership) {
             return; // An unknown sender could report a membership in which it alone is the quorum.
         }
-        // In a *quorum recovery*, an operator forces a minority to continue alone. `recovery_count` derives from a term how many recoveries
-        // have happened. A report from before the latest recovery is ignored. A wiped replica accepts it, however: that replica has no
-        // data to lose, and its own term may come from a recovery that has failed.
+        // In a *quorum recovery*, an operator forces a minority to continue alone. Each recovery raises the term by a large fixed step, so
+        // `recovery_count` can compute their number from a term. A sender that has missed a recovery is ignored.
+        //
+        // A wiped replica is the exception: it has no data to lose, and its own term may come from a recovery that has failed.
         let is_wiped = self.log.last() == Index::ZERO
             && membership.has_other_incarnation(self.node, self.incarnation);
         if recovery_count(term) < recovery_count(self.term()) && !is_wiped {
             return; // A quorum recovery has excluded the sender, and may have undone its changes.
         }
         if self.joins_as_witness() && self.awaits_barrier() {
-            // This replica wants to join as a witness (a voter without data), and must first get a confirmed commit index (a *barrier*)
-            // from the leader. Any of the reported members may be that leader, so the replica remembers them all.
+            // This step is unrelated to removal. The replica is joining as a witness (a voter without data), and must first ask the leader
+            // for the commit index (its *barrier*). Any of the reported members may be the leader, so the replica remembers them all.
             self.add_contacts(membership.configuration().all());
             self.learn_addresses(membership);
         }
@@ -78,8 +82,8 @@ impl Group {
 
     /// Whether a peer's membership lacks this replica, and is recent enough to show a removal. `applied` is the peer's applied index.
     fn shows_own_removal(&self, membership: &Membership, applied: Index) -> bool {
-        // A regular member is listed in its own membership, so only a strictly newer one can show its removal. The other replicas are
-        // joining, wiped, quarantined, or missing from their own membership. For them, a membership with the same index can show it too.
+        // A regular member is listed in its own membership, so only a membership with a higher index can show its removal. An equal index
+        // suffices for any other replica: one that is joining, wiped, quarantined, or missing from its own membership.
         let is_regular_member = !self.is_non_member() && !self.group_has_other_incarnation();
         let is_outdated = if is_regular_member {
             membership.index <= self.membership.index
@@ -91,17 +95,18 @@ impl Group {
         let is_valid = !configuration.voters.is_empty() && membership.index <= applied;
         let reports_other_incarnation =
             membership.has_other_incarnation(self.node, self.incarnation);
-        // A membership that lists this node with another incarnation means another replica, and so lacks this one too.
+        // An entry for this node with another incarnation stands for the replica on another disk, and not for this replica.
         let lacks_this_replica =
             is_valid && (reports_other_incarnation || !configuration.contains(self.node));
-        // A joining replica has two further reasons to ignore a report. Neither applies if the report is its first evidence that it is
-        // wiped, that is, that the group still lists its node with an earlier incarnation.
+        // This report may be the first to tell a joining replica that the group still lists its node with an earlier incarnation. Such
+        // a report is exempt from the next two checks.
         let reveals_old_incarnation =
             reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
-        // Reason 1: A replica that waits to be added expects to be missing from the membership.
+        // Check 1: A replica that waits to be added ignores the report, because it expects to be missing from the membership.
         let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
-        // Reason 2: The sender has applied less than a leader has reported to this replica, so it may not know of the addition yet.
+        // Check 2: A joining replica ignores a sender that may not know of its addition yet. That is a sender that has not applied the
+        // log up to `leader_index`, the highest index that a leader has reported to this replica.
         let leader_index = self.lifecycle.leader_reported_index();
         let sender_is_behind = self.is_joining()
             && !reveals_old_incarnation
