@@ -65,7 +65,7 @@ impl Group {
             return self.append_proposal(EntryKind::Normal, Bytes::new());
         }
         // The membership records each member's *incarnation*, the random id of its data directory, which reveals a wiped disk. If the
-        // leader's own is still missing, a change that adds a member records it too.
+        // leader's own is still missing, the change records it too.
         let payload = self.with_own_incarnation(change).encode();
         let index = self.append_proposal(EntryKind::ConfChange, payload)?;
         let next = self.membership.changed(change, index);

@@ -51,9 +51,11 @@ impl Group {
     /// 2. The other two commit that change and further entries.
     /// 3. This replica returns, and issues a barrier that precedes those entries.
     fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
-        // This replica must be sure that it has lost no entries. The initial membership, at index 0, is no proof: a member that was
-        // wiped and bootstrapped again has that membership too.
-        let is_proven_member = self.membership.index > Index::ZERO && !self.is_joining();
+        // This replica must be sure that it has lost no entries. A member that was wiped and bootstrapped again has the initial
+        // membership, at index 0, and may have received the first entries again. Only the record of its own data directory is proof.
+        let is_proven_member = self.membership.index > Index::ZERO
+            && !self.is_joining()
+            && self.is_own_incarnation_recorded();
         let may_issue = is_proven_member
             // The group must not know this node with another data directory (incarnation), which may have held further entries.
             && !self.group_has_other_incarnation()

@@ -65,10 +65,18 @@ impl Group {
         // `may_lead` is true for each voter that is not a witness.
         let mut ready_data_voters = next.all();
         ready_data_voters.retain(|&id| next.may_lead(id) && self.is_known_ready_to_vote(id, next));
+        // A voter issues a barrier alone only if the group has recorded the id of its data directory (its incarnation). The change
+        // itself records that of this leader.
+        let is_recorded = |id| {
+            self.incarnation == 0
+                || id == self.node
+                || self.membership.incarnations.contains_key(&id)
+        };
+        let issues_alone = |id| next.is_in_every_quorum(id) && is_recorded(id);
         // Conditions 2 and 3: `any` is false if no voter with data is ready.
         let has_barriers_afterwards = ready_data_voters
             .iter()
-            .any(|&id| has_ready_quorum(next) || next.is_in_every_quorum(id));
+            .any(|&id| has_ready_quorum(next) || issues_alone(id));
         // The halves are the two voter sets of a joint configuration.
         let has_same_voters = next.halves() == self.configuration.halves();
         has_same_voters || (has_ready_quorum(&self.configuration) && has_barriers_afterwards)

@@ -10,10 +10,11 @@ use crate::raft::{Group, Role};
 use crate::types::NodeId;
 
 impl Group {
-    /// Returns a copy of the change. If the change adds a member, the copy also records this leader's incarnation, unless the
-    /// membership has it already.
+    /// Returns a copy of the change. The copy also records this leader's incarnation, unless the membership has it already, or
+    /// the change is empty.
     ///
-    /// The record protects a group that starts with a single member:
+    /// A voter needs that record before it can issue a [barrier](crate::raft::extensions::barrier) to a new voter on its own.
+    /// The record also protects a group that starts with a single member:
     ///
     /// 1. Node A, the only member, adds node B in its first tick, before it has recorded any incarnation.
     /// 2. A is restored from a copy of its disk that precedes the addition. A thus takes itself for the only member, and leads alone.
@@ -22,9 +23,8 @@ impl Group {
     ///
     /// Without the record, step 3 would not happen, and A would continue to lead alone.
     pub(in crate::raft) fn with_own_incarnation(&self, change: &ConfChange) -> ConfChange {
-        let adds_member = |item: &Change| !self.configuration.contains(item.node());
         let mut change = change.clone();
-        if !self.is_own_incarnation_recorded() && change.changes.iter().any(adds_member) {
+        if !self.is_own_incarnation_recorded() && !change.changes.is_empty() {
             change.incarnations.insert(self.node, self.incarnation);
         }
         change

@@ -59,12 +59,6 @@ impl Group {
     /// | In the log, but not applied | The index of the change, so that later entries need a normal quorum |
     /// | Applied | `None` |
     /// | Unknown, because the log has not been searched for changes since a restart | The commit index, so nothing new commits |
-    ///
-    /// Without the limit:
-    ///
-    /// 1. The leader removes the last lost member, and is the only one to apply that change.
-    /// 2. The leader crashes.
-    /// 3. The other survivors elect a leader, which appends another entry at the index of that change.
     pub(in crate::raft) fn recovery_commit_limit(
         &self,
         survivors: &BTreeSet<NodeId>,
