@@ -61,11 +61,7 @@ impl Judge {
             Situation::InheritedTail,
         );
         if new.commit > old.commit && new.end.0 < new.term {
-            let term = self.leaderships.term_at(new.end, new.commit);
-            let committed = (term.unwrap_or_default(), new.commit);
-            let mut ends = (self.setup.all().iter()).map(|node| self.records[node].memory.end);
-            let is_outranked =
-                ends.any(|end| end > new.end && !self.leaderships.holds(end, committed));
+            let is_outranked = self.outranking_node(new).is_some();
             self.tally
                 .count_if(is_outranked, Situation::CommitOutranked);
         }
@@ -73,6 +69,21 @@ impl Judge {
             new.uncounted > old.uncounted && new.end.1 > Index::ZERO,
             Situation::ToldUncounted,
         );
+    }
+
+    /// Returns a node whose log is more up to date than this one, although it lacks this replica's committed entries.
+    fn outranking_node(&self, own: View) -> Option<Node> {
+        let committed = (self.leaderships.term_at(own.end, own.commit)?, own.commit);
+        self.setup.all().iter().find(|&node| {
+            let end = self.records[node].memory.end;
+            end > own.end && !self.leaderships.holds(end, committed)
+        })
+    }
+
+    /// Returns such a node, and the node that it outranks.
+    pub fn outranked_pair(&self) -> Option<(Node, Node)> {
+        let pair = |node: Node| Some((self.outranking_node(self.records[node].memory)?, node));
+        self.setup.all().iter().find_map(pair)
     }
 
     /// A shard applies a committed change in its next turn, unless other work is in the way.

@@ -109,7 +109,12 @@ impl Chooser {
             due: Vec::new(),
             plan: VecDeque::new(),
         };
-        if !steps.is_empty() && one_in(rng, 6) {
+        if let Some((heir, survivor)) = world.judge.outranked_pair()
+            && one_in(rng, 2)
+        {
+            let lost = world.setup.all() - Nodes::of(heir) - Nodes::of(survivor);
+            chooser.plan = plans::recover_at_once(heir, lost).into();
+        } else if !steps.is_empty() && one_in(rng, 6) {
             let leader = leader(rng, world);
             chooser.plan = plans::overtake(rng, chooser.last, leader).into();
         } else if one_in(rng, 2) {

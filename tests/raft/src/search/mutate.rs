@@ -21,7 +21,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         Step::At(node, _) => pick(rng, &[node, node, node, other]),
         Step::Tick(..) => other,
     };
-    match below(rng, 28) {
+    match below(rng, 27) {
         0 => steps.truncate(at),
         1 => drop(steps.remove(at)),
         2 => steps[at..].rotate_left(1),
@@ -46,7 +46,6 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
         14 => steps.extend(hand_over(other, node)),
         15 => steps.push(Step::At(node, Act::Timeout)),
         16 | 17 => deliver_last_again(steps, node, rng),
-        18 => steps.extend(recover_beside(other, node, prefix.setup.all())),
         _ => {
             let at = at + below(rng, 2);
             steps.splice(at..at, disturbance(node, other, prefix.setup.nodes, rng));
@@ -131,23 +130,6 @@ fn ask_for_vote(node: Node, candidate: Node) -> [Step; 6] {
         deliver(candidate, node, "RequestVote"),
         Step::At(node, Act::Write),
     ]
-}
-
-/// All but two nodes crash. One of the two recovers the group, and its requests reach the other before any other message does.
-fn recover_beside(heir: Node, survivor: Node, all: Nodes) -> Vec<Step> {
-    let lost = all - Nodes::of(heir) - Nodes::of(survivor);
-    let mut steps: Vec<_> = lost.iter().map(|it| Step::At(it, Act::Crash)).collect();
-    steps.extend([
-        Step::At(heir, Act::Timeout),
-        Step::At(heir, Act::Recover),
-        deliver(heir, survivor, "PreVote"),
-        deliver(survivor, heir, "PreVoteResponse"),
-        Step::At(heir, Act::Write),
-        deliver(heir, survivor, "RequestVote"),
-        Step::At(survivor, Act::Write),
-        deliver(survivor, heir, "RequestVoteResponse"),
-    ]);
-    steps
 }
 
 /// From some step on, the node's jobs run as before, and its shard gets no result.

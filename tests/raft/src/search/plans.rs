@@ -132,6 +132,14 @@ pub fn recover(rng: &mut impl RngCore, heir: Node, lost: Nodes, other: Node) -> 
     plan
 }
 
+/// The lost nodes crash, and a node recovers the group before their last messages arrive.
+pub fn recover_at_once(heir: Node, lost: Nodes) -> Vec<Move> {
+    let mut plan: Vec<_> = lost.iter().map(|node| at(node, Act::Crash)).collect();
+    plan.extend([Move::Release, Move::Isolate(lost), DRAIN]);
+    plan.extend([at(heir, Act::Restart), DRAIN, at(heir, Act::Recover), DRAIN]);
+    plan
+}
+
 /// A member loses its state, and a client reads there while the state is on its way back.
 pub fn refill(rng: &mut impl RngCore, leader: Node, member: Node) -> Vec<Move> {
     let loss = pick(rng, &[Act::LoseState, Act::DamageState]);
