@@ -146,14 +146,13 @@ impl Group {
             return true; // Case 1: The acknowledgement waits for the scan.
         }
         let lacks_state = self.is_witness || self.log.needs_snapshot();
-        if lacks_state && self.log.has_unscanned_entries() {
-            // Case 2: The scan continues only after a snapshot has replaced the unreadable entry. Such a snapshot is possible only if
-            // the leader has committed that entry. If it has not, waiting could deadlock: the commit may need this acknowledgement.
-            let is_snapshot_possible = self.log.unreadable() <= leader_commit;
-            let may_hold_unknown_change = self.log.has_unscanned_uncommitted();
-            // The result of a known change depends on the unscanned entries before it, so each uncommitted change counts as unsafe.
+        // Case 2: The scan continues only after a snapshot has replaced the unreadable entry. Such a snapshot is possible only if
+        // the leader has committed that entry. If it has not, waiting could deadlock: the commit may need this acknowledgement.
+        let is_snapshot_possible = self.log.unreadable() <= leader_commit;
+        if lacks_state && self.log.has_unscanned_entries() && is_snapshot_possible {
+            // Without the scan, the result of a change is unknown, so each uncommitted one counts as unsafe.
             let mut known_changes = self.log.unapplied_conf_changes();
-            return (may_hold_unknown_change && is_snapshot_possible)
+            return self.log.has_unscanned_uncommitted()
                 || known_changes.any(|(index, _)| is_uncommitted_up_to_last(*index));
         }
         // Case 3: `logged_configurations` yields the index of each unapplied change, and the configuration after that change.

@@ -73,6 +73,9 @@ impl Judge {
 
     /// Returns a node whose log is more up to date than this one, although it lacks this replica's committed entries.
     fn outranking_node(&self, own: View) -> Option<Node> {
+        if self.has_recovery() {
+            return None; // The log of a recovery outranks those of its outcasts by design.
+        }
         let committed = (self.leaderships.term_at(own.end, own.commit)?, own.commit);
         self.setup.all().iter().find(|&node| {
             let end = self.records[node].memory.end;
