@@ -14,7 +14,7 @@ use super::dice::{below, one_in, pick};
 use super::plans::{self, Move, Work};
 use super::swarm::{COMMON_NAMES, Kind, Profile};
 use crate::judge::{Configuration, MAX_NODE, Node, Nodes, id_of};
-use crate::model::{Act, Changes, Fate, Job, Remains, Replica, Step, World};
+use crate::model::{Act, Changes, Fate, Flag, Job, Remains, Replica, Step, World};
 use crate::scenario::show::MESSAGE_NAMES;
 
 /// Messages in flight beyond which one is dropped.
@@ -366,8 +366,14 @@ impl Chooser {
             return Step::At(other, Act::Timeout);
         };
         let peers = world.judge.configuration().all() - Nodes::of(leader);
+        // A member can then get a part of the log, while a quorum does without it and another one.
+        let can_lag = peers.len() >= 3 && world.setup.has(Flag::SingleEntries);
         let plan = match (kind, one_of(rng, peers)) {
             (Kind::LeaveBehind, Some(peer)) => plans::leave_behind(rng, leader, peer),
+            (Kind::Depose, Some(peer)) if can_lag && one_in(rng, 2) => {
+                let laggard = one_of(rng, peers - Nodes::of(peer)).unwrap_or(other);
+                plans::reelect(world, leader, peer, laggard)
+            }
             (Kind::Depose, Some(peer)) => plans::depose(rng, world, leader, peer),
             (Kind::Refill, Some(peer)) => plans::refill(rng, leader, peer),
             (Kind::Heal, Some(peer)) => plans::heal(rng, world, peer),

@@ -105,6 +105,27 @@ pub fn depose(rng: &mut impl RngCore, world: &World, leader: Node, heir: Node) -
     plan
 }
 
+/// A leader is deposed by an heir whose first entry reaches no peer. It is elected again, and commits its older entries. A laggard
+/// then gets those before any entry of the new term.
+pub fn reelect(world: &World, leader: Node, heir: Node, laggard: Node) -> Vec<Move> {
+    let others = world.setup.all() - Nodes::of(leader) - Nodes::of(heir);
+    let forget = |former| others.iter().map(move |it| at(it, Act::PeerDown(former)));
+    let tick = Move::Take(Step::Tick(Nodes::of(leader), 1));
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    plan.extend([
+        Move::Isolate(Nodes::of(leader)),
+        Move::Lose("AppendEntries"),
+    ]);
+    plan.extend([at(leader, Act::Propose), DRAIN].repeat(2));
+    plan.extend(forget(leader));
+    plan.extend([DRAIN, at(heir, Act::Timeout), DRAIN]);
+    plan.push(Move::Isolate(Nodes::of(heir) | Nodes::of(laggard)));
+    plan.extend(forget(heir));
+    plan.extend([tick, DRAIN, tick, DRAIN, at(leader, Act::Timeout), DRAIN]);
+    plan.extend([Move::Isolate(Nodes::of(heir)), tick, DRAIN, tick, DRAIN]);
+    plan
+}
+
 /// One kind of a node's work waits while the group goes on, and then ends. A rare situation is often only the first half of a
 /// race, and this plan supplies the second.
 pub fn overtake(rng: &mut impl RngCore, node: Node, leader: Node) -> Vec<Move> {
