@@ -84,7 +84,10 @@ impl Cluster {
         limit: Duration,
     ) -> Result<Duration, Problem> {
         loop {
-            let tried = match tokio::time::timeout(2 * TRY, self.probe(group, node, TRY)).await {
+            // The deadline grows, because on a busy machine each call can take longer than the first one.
+            let deadline = TRY.max(began.elapsed() / 4);
+            let probe = self.probe(group, node, deadline);
+            let tried = match tokio::time::timeout(2 * deadline, probe).await {
                 Ok(Ok(())) => return Ok(began.elapsed()),
                 Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
                 Err(_) => "no answer".to_owned(),
