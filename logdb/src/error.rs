@@ -61,7 +61,7 @@ pub enum Error {
     /// The directory contains no log.
     #[error("{} is not a log directory: that of a node is `log` in its data directory", dir.display())]
     NotALog { dir: PathBuf },
-    /// Bytes that are known to have been durable fail their checksum. Nothing was changed. [`repair`](crate::repair) quarantines
+    /// Bytes that are known to have been durable fail their checksum. Nothing was changed. [`repair`](crate::repair()) quarantines
     /// the affected groups: their replicas on this node stay out of elections, and get their data back from their peers.
     #[error(
         "segment {segment}: promised bytes at offset {offset} are damaged, groups hurt: {} \

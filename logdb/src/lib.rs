@@ -34,7 +34,7 @@
 //! Invariants:
 //! - A batch is reported as durable only after its sync has returned `Ok`. A failed sync *fences* the log: it refuses all
 //!   further appends.
-//! - A [`GroupWrite`](multiraft_engine::traits::GroupWrite) survives a crash completely or not at all. If it survives, so do
+//! - A [`GroupWrite`] survives a crash completely or not at all. If it survives, so do
 //!   all writes that were appended before it.
 //! - Recovery truncates a torn tail. It never truncates a corrupt batch that is known to have been durable: it reports the
 //!   location, and refuses to open the log.

@@ -10,7 +10,7 @@
 //! A peer is checked three times:
 //!
 //! 1. Early in the handshake, `check_not_refused` checks its node id.
-//! 2. At the end of the handshake, [`Admission::verify`] checks its node id again, and its certificate. A peer can prolong its
+//! 2. At the end of the handshake, `Admission::verify` checks its node id again, and its certificate. A peer can prolong its
 //!    handshake, and may have been banned meanwhile.
 //! 3. While the connection is open, its task waits on [`Admission::revoked`]. That call returns when the connection must close.
 //!

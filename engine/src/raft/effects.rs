@@ -121,9 +121,9 @@ pub enum Input {
     /// Transfers the leadership to this voter (thesis §3.10).
     TransferLeadership(NodeId),
     /// Asks the leader for a leadership transfer to this replica, if it is the group's preferred leader. Each group prefers one
-    /// voter, so that the leaders spread evenly over the nodes ([`super::extensions::placement`]).
+    /// voter, so that the leaders spread evenly over the nodes (`raft/extensions/placement.rs`).
     WantLeadership,
-    /// Forces a group that has lost its quorum to shrink to these members. See [`super::extensions::recovery`].
+    /// Forces a group that has lost its quorum to shrink to these members. See `raft/extensions/recovery.rs`.
     Recover(BTreeSet<NodeId>),
     /// The transport has dropped an append (`AppendEntries`) to this peer. The index is the append's `prev_index`.
     Unsent(NodeId, Index),

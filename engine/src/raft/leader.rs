@@ -19,9 +19,9 @@
 //!
 //! - A **witness** is a voter that stores only entry headers. All other voters are voters **with data**.
 //! - Each group has a **preferred leader**: the voter that should lead, so that the leaders of all groups spread evenly over the nodes
-//!   ([`super::extensions::placement`]).
+//!   (`raft/extensions/placement.rs`).
 //! - A **quorum recovery** lets an operator shrink a group that has lost its quorum to the members that remain, which are the
-//!   **survivors** ([`super::extensions::recovery`]).
+//!   **survivors** (`raft/extensions/recovery.rs`).
 
 mod heartbeats;
 mod reservations;

@@ -17,7 +17,7 @@ pub struct Limits {
     pub heartbeat_ticks: u32,
     /// The length of a quiescence, in which an idle group pauses its heartbeats. Zero disables quiescence. The followers suspend their
     /// election timers for this many ticks. The leader is silent for only three quarters of that time, so that it wakes first.
-    /// See [`super::extensions::quiescence`].
+    /// See `raft/extensions/quiescence.rs`.
     pub rest_ticks: u32,
     /// Ticks after which a leader steps down if a disk write has not finished. The value should exceed the time of a slow sync.
     pub stuck_disk_ticks: u32,

@@ -78,7 +78,7 @@ pub struct Membership {
     /// The incarnation of each member: the random id of its data directory. A member is absent until a leader has recorded that id.
     ///
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
-    /// left the group and joined again. See [`super::extensions::incarnation`].
+    /// left the group and joined again. See `raft/extensions/incarnation.rs`.
     pub incarnations: BTreeMap<NodeId, u64>,
     /// The command formats that the members support, and the one that the group uses. A format is a version of the state machine's
     /// commands. It is unrelated to the version of the membership's own encoding.

@@ -89,7 +89,7 @@ pub enum Message {
         /// The round of the heartbeat.
         read_round: u64,
     },
-    /// Announces that the group is idle, and that the leader pauses its heartbeats. See [`super::extensions::quiescence`].
+    /// Announces that the group is idle, and that the leader pauses its heartbeats. See `raft/extensions/quiescence.rs`.
     Rest {
         /// The leader's commit index. The receiver is known to hold the log up to it.
         commit: Index,
@@ -112,7 +112,7 @@ pub enum Message {
         to: NodeId,
     },
     /// A request or an offer of a leadership transfer, which spreads the leaders of many groups over the nodes. A follower sends it
-    /// to request the leadership. The leader sends it to offer the leadership. See [`super::extensions::placement`].
+    /// to request the leadership. The leader sends it to offer the leadership. See `raft/extensions/placement.rs`.
     WantLeadership,
     /// A follower forwards a configuration change.
     ProposeConfChange {
@@ -149,7 +149,7 @@ pub enum Message {
         /// The index that must be applied before the read is served. `None` means that the sender does not lead.
         index: Option<Index>,
     },
-    /// Asks whether the sender is still a member. See [`super::extensions::removal`].
+    /// Asks whether the sender is still a member. See `raft/extensions/removal.rs`.
     ///
     /// This variant has a second use: it wakes the receiver from the pause that a [`Message::Rest`] has announced.
     AmIMember,
@@ -329,7 +329,7 @@ pub struct VoteRequest {
     /// Whether the leader has requested this election (thesis §3.10). Voters then respond even though their leader is alive.
     pub transfer: bool,
     /// The index of the last configuration change that the candidate has applied. A voter whose disk was wiped compares it with the
-    /// index of its own configuration, to decide whether it may vote. See [`super::extensions::incarnation`].
+    /// index of its own configuration, to decide whether it may vote. See `raft/extensions/incarnation.rs`.
     pub configuration: Index,
 }
 

@@ -1,7 +1,7 @@
 //! Balances leaders across nodes, by limiting the number of groups that a node leads. All shards (event loops) of a node share one
 //! [`LeaderBalance`].
 //!
-//! A group's id selects its [preferred leader](crate::raft::extensions::placement). For some sets of ids and members, that leaves
+//! A group's id selects its preferred leader (`raft/extensions/placement.rs`). For some sets of ids and members, that leaves
 //! the leaders unevenly distributed. Each node therefore has a **limit**, which is slightly above its fair share of leaderships.
 //! A node above its limit **offers** leaderships to other voters, in one **round** per election timeout. A voter that is below its
 //! own limit accepts an offer by requesting the leadership.

@@ -5,7 +5,7 @@
 //!
 //! Only a voter that stores data is **eligible** to lead. Leaderships move between eligible voters in two ways:
 //!
-//! - A group's id selects one voter as its [preferred leader](crate::raft::extensions::placement). If that voter does not lead, it
+//! - A group's id selects one voter as its preferred leader (`raft/extensions/placement.rs`). If that voter does not lead, it
 //!   sends the leader a **request** for the leadership (`request_leaderships`). The first request waits for `lead_again_ticks`, a
 //!   setting of the node. The delay doubles after each unsuccessful request.
 //! - A node above its limit sends other voters **offers** of some leaderships (`offer_leaderships`). A voter accepts an offer by

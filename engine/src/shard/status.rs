@@ -45,7 +45,7 @@ pub struct GroupStatus {
     pub membership: Membership,
     /// Whether the replica is a new member that still waits for the group's state. `membership` is then provisional.
     pub is_joining: bool,
-    /// Whether the group is [quiesced](crate::raft::extensions::quiescence): it is idle, and sends no heartbeats.
+    /// Whether the group is quiesced (`raft/extensions/quiescence.rs`): it is idle, and sends no heartbeats.
     pub is_resting: bool,
     /// The reason why the replica does not serve, if its data in the state machine or in the log is unusable. The node tries to
     /// repair the replica automatically.

@@ -8,7 +8,7 @@
 //! - An **awake** replica has work, or heartbeats to send. It receives every tick.
 //! - A **lazy** replica is a follower that only waits for its leader's next message. It skips ticks, and then receives them together:
 //!   before its next input, or every [`LAZY_TICKS`] ticks.
-//! - A **quiesced** replica belongs to an [idle group](crate::raft::extensions::quiescence), and receives no ticks until a timer
+//! - A **quiesced** replica belongs to an idle group (`raft/extensions/quiescence.rs`), and receives no ticks until a timer
 //!   or an input wakes it.
 
 use std::collections::BTreeSet;
