@@ -176,6 +176,10 @@ impl<P, R> Replica<P, R> {
 
     /// Passes an input to the core without marking the replica as dirty. The caller ensures that its effects are collected.
     pub(super) fn step_core(&mut self, turn: &Turn<P, R>, input: Input) {
+        // A deletion starts only in the next turn. Until then, the replica must acknowledge nothing that the deletion would erase.
+        if matches!(input, Input::Message(_)) && turn.scheduled_removals.contains_key(&self.group) {
+            return;
+        }
         // The core is first told of the ticks that it has skipped while idle, the time, the disk space, and the nodes that seem down.
         self.pass_skipped_ticks(turn.ticks);
         self.raft.set_time(turn.now);
