@@ -12,7 +12,7 @@ use tonic::Status;
 use super::call::to_group;
 use super::{Cluster, Problem};
 
-/// How long one try may take.
+/// The shortest deadline of one try.
 const TRY: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 /// Not one of the clients' keys.
@@ -85,7 +85,9 @@ impl Cluster {
     ) -> Result<Duration, Problem> {
         loop {
             // The deadline grows, because on a busy machine each call can take longer than the first one.
-            let deadline = TRY.max(began.elapsed() / 4);
+            // It does not extend the limit.
+            let remaining = limit.saturating_sub(began.elapsed());
+            let deadline = TRY.max(remaining.min(began.elapsed() / 4));
             let probe = self.probe(group, node, deadline);
             let tried = match tokio::time::timeout(2 * deadline, probe).await {
                 Ok(Ok(())) => return Ok(began.elapsed()),
