@@ -75,6 +75,12 @@ impl Group {
         self.election.elapsed
     }
 
+    /// Whether the replica refuses to vote and to campaign, because a leader's lease may rely on it.
+    #[doc(hidden)]
+    pub fn keeps_lease_promise(&self) -> bool {
+        self.has_lease_promise()
+    }
+
     /// Returns the term and vote that the node keeps after it deletes the replica.
     #[doc(hidden)]
     pub fn state_to_keep(&self) -> HardState {

@@ -160,6 +160,7 @@ impl Judge {
             self.check_history(node, raft, old, new)?;
         }
         self.check_belief(node, raft, old)?;
+        self.check_promise_known(node, raft, now)?;
         self.check_durable(node, raft.log().durable())?;
         self.check_progress(node, raft)
     }
@@ -359,6 +360,8 @@ impl Judge {
         let is_behind = self.configuration_at(disk.commit).index > disk.membership;
         self.tally
             .count_if(is_behind && is_in_change, Situation::RestartBehindChange);
+        self.tally
+            .count_if(self.is_bound(node, now), Situation::BoundVoterRestarts);
         self.observe(raft, now)
     }
 

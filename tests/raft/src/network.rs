@@ -25,6 +25,29 @@ pub struct Address {
     pub skip: usize,
 }
 
+impl Address {
+    /// The oldest message of this name on a link, apart from copies.
+    pub fn oldest(from: Node, to: Node, name: &'static str) -> Self {
+        Self {
+            from,
+            to,
+            name,
+            is_late: false,
+            skip: 0,
+        }
+    }
+
+    /// The oldest copy of such a message.
+    #[must_use]
+    pub fn copy(self) -> Self {
+        Self {
+            is_late: true,
+            skip: 0,
+            ..self
+        }
+    }
+}
+
 /// What a network carries.
 pub trait Addressed {
     /// The message's address if it is the oldest of its kind.

@@ -1,7 +1,7 @@
 //! Campaigns, votes and elections.
 
 use multiraft_engine::description::Standing;
-use multiraft_engine::raft::RoleName;
+use multiraft_engine::raft::{Group, RoleName};
 use multiraft_engine::types::{Index, Term};
 
 use super::leadership::Leadership;
@@ -296,6 +296,17 @@ impl Judge {
         let promise = self.records[node].promise;
         let mut since = self.leaderships.iter().filter(|it| it.term >= promise.term);
         now < promise.until && !since.any(|it| it.has_handed_over)
+    }
+
+    /// A replica that has forgotten its promise breaks it only if a candidate asks in time. The judge does not wait for one.
+    pub(super) fn check_promise_known(&self, node: Node, raft: &Group, now: u64) -> Verdict {
+        if self.is_bound(node, now) && !raft.keeps_lease_promise() {
+            let ticks = self.records[node].promise.until - now;
+            return Rule::Lease.broken(format!(
+                "n{node} is free to vote {ticks} ticks before the end of its promise"
+            ));
+        }
+        Ok(())
     }
 
     fn check_promise(&self, node: Node, term: Term, now: u64) -> Verdict {

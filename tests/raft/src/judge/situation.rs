@@ -42,6 +42,7 @@ pub enum Situation {
     RestartInChange,
     BoundVoterAsked,
     BoundTermRises,
+    BoundVoterRestarts,
     RemovalPassedOver,
     RemovalRevived,
     NonVoterAsked,
@@ -81,7 +82,7 @@ pub enum Situation {
 
 impl Situation {
     /// All of them, with their descriptions.
-    pub const NAMES: [(Self, &str); 71] = [
+    pub const NAMES: [(Self, &str); 72] = [
         (Self::Election, "a leader is elected"),
         (
             Self::TwoLeaders,
@@ -165,6 +166,7 @@ impl Situation {
             "a replica that backs a lease is asked for its vote",
         ),
         (Self::BoundTermRises, "such a replica enters a newer term"),
+        (Self::BoundVoterRestarts, "such a replica restarts"),
         (Self::AmnesiacAsked, "a wiped node is asked for its vote"),
         (
             Self::RemovalTold,

@@ -150,6 +150,7 @@ impl Chooser {
                 Move::Slow(node) => self.weather.slow(rng, node),
                 Move::Hold(node, work) => self.weather.hold(node, work),
                 Move::Lose(name) => (self.weather.name, self.weather.drops) = (Some(name), true),
+                Move::Delay(name) => (self.weather.name, self.weather.drops) = (Some(name), false),
                 Move::Release => self.weather.release(),
             }
         }
@@ -351,7 +352,10 @@ impl Chooser {
             | Kind::Depose
             | Kind::Refill
             | Kind::Heal
-            | Kind::Replace => self.begin_plan(rng, world, kind),
+            | Kind::Replace
+            | Kind::RestartInChange
+            | Kind::RestartInCampaign
+            | Kind::RestartInLease => self.begin_plan(rng, world, kind),
             Kind::Move => Step::At(node, Act::Move),
             Kind::FailDisk => Step::At(node, Act::FailDisk),
             Kind::Damage => Step::At(node, pick(rng, &DAMAGES)),
@@ -377,7 +381,18 @@ impl Chooser {
             (Kind::Depose, Some(peer)) => plans::depose(rng, world, leader, peer),
             (Kind::Refill, Some(peer)) => plans::refill(rng, leader, peer),
             (Kind::Heal, Some(peer)) => plans::heal(rng, world, peer),
+            (Kind::Replace, Some(peer)) if world.setup.has(Flag::SlowApply) && one_in(rng, 4) => {
+                plans::return_before_notices(leader, peer)
+            }
             (Kind::Replace, Some(peer)) => plans::replace(rng, leader, peer, other),
+            (Kind::RestartInChange, Some(peer)) => {
+                let absent = subset(rng, peers - Nodes::of(peer), 2);
+                plans::restart_in_change(rng, world, leader, peer, absent)
+            }
+            (Kind::RestartInCampaign, Some(peer)) => {
+                plans::restart_in_campaign(world, leader, peer)
+            }
+            (Kind::RestartInLease, Some(peer)) => plans::restart_in_lease(world, leader, peer),
             _ => plans::settle(rng, world),
         };
         self.plan = plan.into();

@@ -102,14 +102,7 @@ fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl Rng) -> Vec
 }
 
 fn deliver(from: Node, to: Node, name: &'static str) -> Step {
-    let address = Address {
-        from,
-        to,
-        name,
-        is_late: false,
-        skip: 0,
-    };
-    Step::Message(Fate::Deliver, address)
+    Step::Message(Fate::Deliver, Address::oldest(from, to, name))
 }
 
 /// A leader hands over, and its call reaches the node before any other message does.
@@ -157,12 +150,7 @@ fn deliveries(steps: &[Step], node: Node) -> Vec<(usize, Address)> {
 /// The message of this delivery leaves a copy, which arrives at the end.
 fn repeat(steps: &mut Vec<Step>, (at, address): (usize, Address)) {
     steps[at] = Step::Message(Fate::Repeat, address);
-    let copy = Address {
-        is_late: true,
-        skip: 0,
-        ..address
-    };
-    steps.push(Step::Message(Fate::Deliver, copy));
+    steps.push(Step::Message(Fate::Deliver, address.copy()));
 }
 
 /// Earlier messages to this node arrive again at the end. They have one name, and a rare name is as likely as a common one.

@@ -8,7 +8,7 @@ use rand::RngCore;
 
 use super::dice::{below, one_in, pick};
 use crate::judge::{Node, Nodes, id_of};
-use crate::model::{Act, Changes, Flag, Remains, Step, World};
+use crate::model::{Act, Address, Changes, Fate, Flag, Remains, Step, World};
 
 /// One part of a plan.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +24,8 @@ pub enum Move {
     Hold(Node, Work),
     /// The messages with this name are lost.
     Lose(&'static str),
+    /// The messages with this name wait, and so do those of isolated nodes.
+    Delay(&'static str),
     /// No work is held up.
     Release,
 }
@@ -42,6 +44,18 @@ const DRAIN: Move = Move::Drain(60);
 
 fn at(node: Node, act: Act) -> Move {
     Move::Take(Step::At(node, act))
+}
+
+/// A leader proposes a change of one member.
+fn change(leader: Node, change: Change) -> Move {
+    let mut changes = Changes::default();
+    changes.members[0] = Some(change);
+    at(leader, Act::Change(changes))
+}
+
+/// These nodes learn that their connection to the leader has ended, so they grant votes at once.
+fn forget(nodes: Nodes, leader: Node) -> impl Iterator<Item = Move> {
+    nodes.iter().map(move |it| at(it, Act::PeerDown(leader)))
 }
 
 /// A slow snapshot lets the log go only with the second request.
@@ -92,9 +106,8 @@ pub fn depose(rng: &mut impl RngCore, world: &World, leader: Node, heir: Node) -
     if loses_state {
         plan.push(at(leader, Act::LoseState));
     }
-    // The followers forget their leader.
     let others = world.setup.all() - Nodes::of(leader) - Nodes::of(heir);
-    plan.extend(others.iter().map(|node| at(node, Act::PeerDown(leader))));
+    plan.extend(forget(others, leader));
     plan.extend([DRAIN, at(heir, Act::Timeout), DRAIN]);
     if !loses_state && one_in(rng, 2) {
         plan.extend(compact(heir));
@@ -109,7 +122,6 @@ pub fn depose(rng: &mut impl RngCore, world: &World, leader: Node, heir: Node) -
 /// then gets those before any entry of the new term.
 pub fn reelect(world: &World, leader: Node, heir: Node, laggard: Node) -> Vec<Move> {
     let others = world.setup.all() - Nodes::of(leader) - Nodes::of(heir);
-    let forget = |former| others.iter().map(move |it| at(it, Act::PeerDown(former)));
     let tick = Move::Take(Step::Tick(Nodes::of(leader), 1));
     let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
     plan.extend([
@@ -117,12 +129,71 @@ pub fn reelect(world: &World, leader: Node, heir: Node, laggard: Node) -> Vec<Mo
         Move::Lose("AppendEntries"),
     ]);
     plan.extend([at(leader, Act::Propose), DRAIN].repeat(2));
-    plan.extend(forget(leader));
+    plan.extend(forget(others, leader));
     plan.extend([DRAIN, at(heir, Act::Timeout), DRAIN]);
     plan.push(Move::Isolate(Nodes::of(heir) | Nodes::of(laggard)));
-    plan.extend(forget(heir));
+    plan.extend(forget(others, heir));
     plan.extend([tick, DRAIN, tick, DRAIN, at(leader, Act::Timeout), DRAIN]);
     plan.extend([Move::Isolate(Nodes::of(heir)), tick, DRAIN, tick, DRAIN]);
+    plan
+}
+
+/// A follower campaigns with an entry that it has not written, and loses both in a restart. It campaigns in the same term again,
+/// before the votes for its former log arrive.
+pub fn restart_in_campaign(world: &World, leader: Node, candidate: Node) -> Vec<Move> {
+    let others = world.setup.all() - Nodes::of(leader) - Nodes::of(candidate);
+    let timeout = at(candidate, Act::Timeout);
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    plan.push(Move::Hold(candidate, Work::Writes));
+    plan.extend([at(leader, Act::Propose), DRAIN]);
+    plan.extend(forget(others, leader));
+    plan.extend([Move::Delay("RequestVoteResponse"), timeout, DRAIN]);
+    plan.extend([at(candidate, Act::Restart), Move::Release, timeout, DRAIN]);
+    plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
+    plan
+}
+
+/// A follower elects a leader, backs its lease, and restarts. The request for its vote then arrives again.
+pub fn restart_in_lease(world: &World, leader: Node, follower: Node) -> Vec<Move> {
+    let request = Address::oldest(leader, follower, "RequestVote");
+    let followers = world.setup.all() - Nodes::of(leader);
+    let end_promises = Move::Take(Step::Tick(followers, world.setup.election_ticks()));
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    plan.extend([at(leader, Act::Restart), end_promises]);
+    plan.extend([Move::Delay(request.name), at(leader, Act::Timeout), DRAIN]);
+    plan.push(Move::Take(Step::Message(Fate::Repeat, request)));
+    plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
+    plan.extend([Move::Take(Step::Tick(Nodes::of(leader), 1)), DRAIN]);
+    plan.push(at(follower, Act::Restart));
+    plan.push(Move::Take(Step::Message(Fate::Deliver, request.copy())));
+    plan
+}
+
+/// A leader logs the removal of a member, and restarts before the commit. It leads again or recovers the group, while its read of
+/// that change is under way.
+pub fn restart_in_change(
+    rng: &mut impl RngCore,
+    world: &World,
+    leader: Node,
+    member: Node,
+    absent: Nodes,
+) -> Vec<Move> {
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    // The leader cannot campaign if it must first read committed entries.
+    plan.extend(compact(leader));
+    plan.extend([Move::Isolate(absent), Move::Lose("AppendEntriesResponse")]);
+    plan.extend([change(leader, Change::Remove(id_of(member))), DRAIN]);
+    plan.extend([Move::Hold(leader, Work::Results), at(leader, Act::Restart)]);
+    plan.push(Move::Isolate(absent));
+    plan.extend(forget(world.setup.all() - Nodes::of(leader), leader));
+    if one_in(rng, 3) {
+        let lost = absent | Nodes::of(member);
+        plan.extend(lost.iter().map(|node| at(node, Act::Crash)));
+        plan.extend([DRAIN, at(leader, Act::Recover), DRAIN]);
+    } else {
+        plan.extend([DRAIN, at(leader, Act::Timeout), DRAIN]);
+    }
+    plan.extend([Move::Take(Step::Tick(Nodes::of(leader), 1)), DRAIN]);
     plan
 }
 
@@ -193,11 +264,7 @@ pub fn heal(rng: &mut impl RngCore, world: &World, member: Node) -> Vec<Move> {
 
 /// A member is removed and comes back, perhaps while another one is absent.
 pub fn replace(rng: &mut impl RngCore, leader: Node, member: Node, other: Node) -> Vec<Move> {
-    let change = |change| {
-        let mut changes = Changes::default();
-        changes.members[0] = Some(change);
-        at(leader, Act::Change(changes))
-    };
+    let change = |it| change(leader, it);
     let absent = [other].into_iter().filter(|_| one_in(rng, 2));
     let absent = Move::Isolate(absent.collect());
     let mut plan = Vec::new();
@@ -239,5 +306,19 @@ pub fn replace(rng: &mut impl RngCore, leader: Node, member: Node, other: Node) 
     }
     plan.push(at(member, Act::Join(MemberRole::Voter)));
     plan.push(Move::Drain(below(rng, 30)));
+    plan
+}
+
+/// An absent member is removed, and asks its peers about that. It is added again, and logs its return before their notices arrive.
+pub fn return_before_notices(leader: Node, member: Node) -> Vec<Move> {
+    let id = id_of(member);
+    let heartbeat = Move::Take(Step::Tick(Nodes::of(leader), 1));
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::of(member)), DRAIN];
+    plan.extend([change(leader, Change::Remove(id)), DRAIN, heartbeat, DRAIN]);
+    plan.extend([Move::Isolate(Nodes::default()), Move::Delay("Removed")]);
+    plan.extend([at(member, Act::Timeout), DRAIN].repeat(2));
+    plan.push(Move::Hold(member, Work::Applies));
+    plan.extend([change(leader, Change::Learner(id)), DRAIN, heartbeat, DRAIN]);
+    plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
     plan
 }

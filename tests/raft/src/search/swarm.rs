@@ -41,6 +41,9 @@ pub enum Kind {
     Refill,
     Heal,
     Replace,
+    RestartInChange,
+    RestartInCampaign,
+    RestartInLease,
     Move,
     FailDisk,
     Damage,
@@ -48,7 +51,7 @@ pub enum Kind {
 }
 
 /// Each kind, its largest weight, and the runs of which one has it.
-const KINDS: [(Kind, usize, usize); 32] = [
+const KINDS: [(Kind, usize, usize); 35] = [
     (Kind::Timeout, 8, 1),
     (Kind::Heartbeat, 16, 1),
     (Kind::Ticks, 16, 2),
@@ -77,6 +80,9 @@ const KINDS: [(Kind, usize, usize); 32] = [
     (Kind::Refill, 8, 16),
     (Kind::Heal, 8, 16),
     (Kind::Replace, 8, 8),
+    (Kind::RestartInChange, 8, 6),
+    (Kind::RestartInCampaign, 8, 8),
+    (Kind::RestartInLease, 8, 3),
     (Kind::Move, 16, 1),
     (Kind::FailDisk, 2, 12),
     (Kind::Damage, 4, 6),
@@ -118,6 +124,9 @@ impl Profile {
                 Kind::Wipe if !setup.has(Flag::Incarnations) => continue,
                 Kind::Idle if setup.quiesces() => 2,
                 Kind::LeaveBehind if setup.has(Flag::SlowTasks) => 4,
+                Kind::RestartInChange if !setup.has(Flag::SlowReads) => continue,
+                Kind::RestartInCampaign if !setup.has(Flag::SlowDisk) => continue,
+                Kind::RestartInLease if !setup.has(Flag::Leases) => continue,
                 Kind::Move if !setup.has(Flag::TwoShards) => continue,
                 _ => runs,
             };
