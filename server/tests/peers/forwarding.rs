@@ -112,6 +112,27 @@ async fn writes_at_a_witness_and_at_a_former_member_are_applied_once() {
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_reach_a_member_whose_handshakes_are_slow() {
+    let mut cluster = Cluster::start(2);
+    let link = cluster.nodes[0].advertise_proxy(None).await;
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start();
+    let (group_id, mut members) = (1, cluster.members());
+    members[1].role = Role::Witness.into();
+    for node in &cluster.nodes {
+        let members = members.clone();
+        let group = GroupConfig { group_id, members };
+        bootstrap(node, group).await.unwrap();
+    }
+    put_soon(&cluster.nodes[0], 1, "k", "v").await;
+
+    // No call waits as long for a member.
+    link.delay_openings(std::time::Duration::from_secs(3));
+    let witness = connect(cluster.nodes[1].api_port);
+    assert_eq!(put_eventually(&witness, "1").await, 1);
+}
+
 fn sign_clients(cluster: &Secure) {
     let sign = ["certs", "client", "--dir", &cluster.certs, "--name"];
     let hosts: Vec<_> = (0..900)

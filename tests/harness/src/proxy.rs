@@ -3,6 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
@@ -27,6 +28,8 @@ struct Links {
     outbound: Link,
     /// One link for each connection, which both of its directions pass.
     connections: Mutex<Vec<Weak<Link>>>,
+    /// The time before a new connection reaches the node.
+    opening_delay: Mutex<Duration>,
 }
 
 impl Proxy {
@@ -36,6 +39,7 @@ impl Proxy {
             inbound: Link::new(WINDOW),
             outbound: Link::new(WINDOW),
             connections: Mutex::default(),
+            opening_delay: Mutex::default(),
         });
         let inbound = &links.inbound;
         inbound.change(|state| state.bytes_per_second = bytes_per_second);
@@ -57,6 +61,11 @@ impl Proxy {
     /// Breaks all connections, and closes new ones at once.
     pub fn refuse(&self) {
         self.links.inbound.change(|state| state.is_refusing = true);
+    }
+
+    /// Makes each new connection wait before its handshake, as an overloaded node does.
+    pub fn delay_openings(&self, delay: Duration) {
+        *self.links.opening_delay.lock() = delay;
     }
 
     /// Makes each connection hang at its next large write to the node, as a wrong MTU does.
@@ -84,10 +93,16 @@ impl Proxy {
 async fn carry(dialler: TcpStream, target: SocketAddr, links: Arc<Links>) {
     let own = Arc::new(Link::new(WINDOW));
     links.connections.lock().push(Arc::downgrade(&own));
+    let delay = *links.opening_delay.lock();
+    let passing = async {
+        tokio::time::sleep(delay).await;
+        let route = [&links.inbound, &links.outbound, &own];
+        relay(dialler, &[], target, route).await;
+    };
     tokio::select! {
         biased;
         () = links.inbound.refused() => {}
         () = own.refused() => {}
-        () = relay(dialler, &[], target, [&links.inbound, &links.outbound, &own]) => {}
+        () = passing => {}
     }
 }

@@ -28,8 +28,11 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 
 use self::silence::Monitored;
 
-/// How long a peer may take to accept a tunnel.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a peer may take to accept a tunnel. It is the default limit of a Raft connection's handshake. With a shorter one, a slow
+/// peer could be a working member that no call reaches. No call waits this long: the dial continues for later calls.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a call on the control lane waits for a dial.
+const CONTROL_DIAL_WAIT: Duration = Duration::from_secs(2);
 /// How long a peer is skipped after a failed dial.
 const DIAL_PAUSE: Duration = Duration::from_secs(1);
 /// The time without data from a peer after which the control lane sends a ping, if it has open calls. The other lanes wait for half
@@ -150,9 +153,10 @@ impl Service<Request<tonic::body::Body>> for Channel {
             *request.uri_mut() =
                 uri.map_err(|_| Status::internal("the path of a call is malformed"))?;
             let key = (peer, Lane::Control);
-            let outcome = match links.reuse_or_dial(key, links.link(key), &address).await {
-                Some(connection) => connection.call(request.map(Body::new)).await,
-                None => Err(CallFailure::NotSent),
+            let connecting = links.reuse_or_dial(key, links.link(key), &address);
+            let outcome = match tokio::time::timeout(CONTROL_DIAL_WAIT, connecting).await {
+                Ok(Some(connection)) => connection.call(request.map(Body::new)).await,
+                Ok(None) | Err(_) => Err(CallFailure::NotSent),
             };
             outcome.map_err(|_| Status::unavailable(format!("node {peer} does not answer")))
         })
