@@ -21,6 +21,11 @@ third_tier=(
     kubernetes_clusters_keep_their_data_in_groups
     a_browser_finds_zones_moves_and_what_stops_the_planner
     unread_watches_of_large_values
+    # Other programs that use etcd's API. The other tiers test that API with etcd's own clients.
+    a_kubernetes_api_server_works_while_its_group_moves
+    an_api_server_accepts_the_chart
+    patroni_bootstraps
+    etcd3gw_and_tooz
     # The runbooks with the Debian package
     a_cluster_of_packaged_machines_is_mended_by_the_manual
 )
