@@ -368,15 +368,20 @@ impl World {
     }
 
     /// No replica wins elections without end, whatever histories are left.
+    ///
+    /// A replica that catches up passes through the terms of earlier leaders. Those below its own first term do not count.
     fn check_elections(&mut self) {
-        let mut last_terms = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut last_terms = BTreeMap::new();
         for _ in 0..SETTLE_TICKS / 10 {
             for _ in 0..10 {
                 self.advance_with_ledger();
             }
             for (at, status) in self.statuses().into_iter().flatten() {
-                let terms = last_terms.entry((at, status.group)).or_default();
-                terms.insert(status.seen.last.1);
+                let last_term = status.seen.last.1;
+                let (first_term, terms) = last_terms
+                    .entry((at, status.group))
+                    .or_insert_with(|| (status.term, BTreeSet::from([last_term])));
+                terms.extend((last_term >= *first_term).then_some(last_term));
                 assert!(
                     terms.len() <= 1 + MOST_CALM_TERMS,
                     "a calm group holds elections without end: {status:?}"
