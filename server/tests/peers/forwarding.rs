@@ -127,7 +127,7 @@ async fn calls_reach_a_member_whose_handshakes_are_slow() {
     }
     put_soon(&cluster.nodes[0], 1, "k", "v").await;
 
-    // No call waits as long for a member.
+    // The handshake takes longer than the 2 s that a call waits for a member. A later call must use that connection.
     link.delay_openings(std::time::Duration::from_secs(3));
     let witness = connect(cluster.nodes[1].api_port);
     assert_eq!(put_eventually(&witness, "1").await, 1);

@@ -369,7 +369,7 @@ impl World {
 
     /// No replica wins elections without end, whatever histories are left.
     ///
-    /// A replica that catches up passes through the terms of earlier leaders. Those below its own first term do not count.
+    /// A replica that catches up passes through the terms of earlier leaders. Only its term at the first sample and later terms count.
     fn check_elections(&mut self) {
         let mut last_terms = BTreeMap::new();
         for _ in 0..SETTLE_TICKS / 10 {
