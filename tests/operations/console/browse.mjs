@@ -202,10 +202,11 @@ async function acts() {
   const third = row('Members', /^3/);
   await act(third, 'Promote', 'group promote 2 --node 3', 'Promote node 3');
   await act(third, 'Snapshot', `group snapshot 2 --endpoint ${nodes[2]}`, 'Make a snapshot');
-  const follower = row('Members', 'follower');
-  const heir = await follower.locator('td').first().textContent();
-  await act(follower, 'Make leader', `group transfer 2 --to ${heir}`, 'the leader');
-  await sees(/^leader$/, row('Members', new RegExp(`^${heir}`)));
+  // A row is found again for each action, and a replica that responds late loses its role for a moment. Only the id is stable.
+  const heir = await row('Members', 'follower').locator('td').first().textContent();
+  const heirsRow = row('Members', new RegExp(`^${heir}`));
+  await act(heirsRow, 'Make leader', `group transfer 2 --to ${heir}`, 'the leader');
+  await sees(/^leader$/, heirsRow);
   await act(third, 'Remove', 'The loss of one more stops it', 'Remove node 3');
   await third.waitFor({ state: 'detached' });
   await find('nothing');
