@@ -66,17 +66,23 @@ impl Leader {
     /// Returns whether appends can replace the heartbeats that are due. `last` is the log's last index. All of these must hold:
     ///
     /// - The log has grown since heartbeats were last due, and each peer was sent all of it.
-    /// - Heartbeats are skipped for at most a quarter of an election timeout. An append is a slower sign of life: it may queue behind
-    ///   other data, and its response waits for a disk.
+    /// - Heartbeats are skipped for at most a quarter of an election timeout, because an append may queue behind other data. The limit
+    ///   is a whole timeout while each peer acknowledges one of the new entries, which proves that the appends arrive in time. Some
+    ///   heartbeats must remain, because a peer that has lost its state machine's data asks for a snapshot in response.
     /// - No read waits, and reads use no lease (`ReadMode::Index`). Waiting reads and leases both need heartbeat responses.
     pub(super) fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
-        let has_grown = std::mem::replace(&mut self.last_at_heartbeat, last) < last;
+        let previous_last = std::mem::replace(&mut self.last_at_heartbeat, last);
         // The count restarts from zero unless these heartbeats are skipped too.
         let skipped_ticks =
             std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
         let was_sent_whole_log = |peer: &Progress| peer.next > last && !peer.is_paused();
-        let is_skipped = has_grown
-            && skipped_ticks <= limits.election_ticks / 4
+        let max_skipped_ticks = if self.peers.values().all(|peer| peer.matched > previous_last) {
+            limits.election_ticks
+        } else {
+            limits.election_ticks / 4
+        };
+        let is_skipped = previous_last < last
+            && skipped_ticks <= max_skipped_ticks
             && limits.reads == ReadMode::Index
             && !self.reads.has_open_round()
             && self.peers.values().all(was_sent_whole_log);

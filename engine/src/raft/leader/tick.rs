@@ -53,8 +53,10 @@ impl Group {
         if leader.heartbeat_elapsed >= self.limits.heartbeat_ticks {
             leader.heartbeat_elapsed = 0;
             // A busy group may skip these heartbeats, because its appends replace them. An idle group may *quiesce*: pause all heartbeats.
+            // A group whose log has just grown does not quiesce, because its next proposal would probably wake all replicas again.
+            let has_grown = leader.last_at_heartbeat < self.log.last();
             let is_skipped = leader.try_skip_heartbeats(self.log.last(), &self.limits);
-            if self.maybe_quiesce() {
+            if !has_grown && self.maybe_quiesce() {
                 return;
             }
             if !is_skipped {
