@@ -43,6 +43,10 @@ use crate::segment::SegmentId;
 const MAGIC: u32 = 0x314c_544f;
 /// The length of `head` in the layout above.
 const HEAD_BYTES: usize = 56;
+/// The length of a `batch` without its items.
+const COUNTS_BYTES: usize = 12;
+/// The size of one part of an index file in memory.
+const PART_BYTES: usize = 1 << 20;
 
 /// The contents of an index file, which describe a segment's batches from its first one on.
 #[derive(Debug, Clone, Default)]
@@ -55,8 +59,9 @@ pub(crate) struct IndexFile {
     end: u64,
     /// The oldest segment that the log still needs, according to the last batch's header.
     oldest: SegmentId,
-    /// The item count, the lengths and the items of each batch.
-    encoded_batches: Vec<u8>,
+    /// The item count, the lengths and the items of each batch, in parts of about [`PART_BYTES`]. With small entries, they take half
+    /// as much space as the segment, so one growing vector would copy many megabytes.
+    encoded_batches: Vec<Vec<u8>>,
 }
 
 /// Whether more batches may follow in the same segment.
@@ -98,10 +103,16 @@ impl IndexFile {
         self.batches += 1;
         self.end += header.padded_bytes();
         self.oldest = header.oldest;
-        for count in [header.item_count, header.bodies_bytes, header.items_bytes] {
-            self.encoded_batches.extend_from_slice(&count.to_le_bytes());
+        let mut part = self.encoded_batches.pop().unwrap_or_default();
+        if !part.is_empty() && part.len() + COUNTS_BYTES + items.len() > PART_BYTES {
+            self.encoded_batches.push(part);
+            part = Vec::with_capacity(PART_BYTES);
         }
-        self.encoded_batches.extend_from_slice(items);
+        for count in [header.item_count, header.bodies_bytes, header.items_bytes] {
+            part.extend_from_slice(&count.to_le_bytes());
+        }
+        part.extend_from_slice(items);
+        self.encoded_batches.push(part);
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -122,9 +133,10 @@ impl IndexFile {
         self.oldest
     }
 
+    /// Returns the file's `head`. Its checksum also covers the batches.
     #[expect(clippy::indexing_slicing, reason = "it encodes this node's own data")]
-    fn encode(&self, generation: Generation, file_bytes: u64, ending: Ending) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HEAD_BYTES + self.encoded_batches.len());
+    fn encode_head(&self, generation: Generation, file_bytes: u64, ending: Ending) -> Vec<u8> {
+        let mut out = Vec::with_capacity(HEAD_BYTES);
         out.extend_from_slice(&MAGIC.to_le_bytes());
         out.extend_from_slice(&[0; 4]); // the checksum
         let segment = generation.segment.0;
@@ -139,9 +151,12 @@ impl IndexFile {
         }
         out.extend_from_slice(&self.batches.to_le_bytes());
         out.extend_from_slice(&u32::from(ending == Ending::Closed).to_le_bytes());
-        out.extend_from_slice(&self.encoded_batches);
-        let crc = generation.sum(&out[8..]);
-        out[4..8].copy_from_slice(&crc.to_le_bytes());
+        let mut hasher = generation.hasher();
+        hasher.update(&out[8..]);
+        for part in &self.encoded_batches {
+            hasher.update(part);
+        }
+        out[4..8].copy_from_slice(&hasher.finalize().to_le_bytes());
         out
     }
 
@@ -167,7 +182,7 @@ impl IndexFile {
             1 => Ending::Closed,
             _ => return None,
         };
-        index_file.encoded_batches = fields.0.to_vec();
+        index_file.encoded_batches = vec![fields.0.to_vec()];
         let mut batches = Vec::new(); // not preallocated, because the count is untrusted
         let mut end = 0;
         for sequence in (index_file.first_sequence..).take(index_file.batches as usize) {
@@ -210,8 +225,14 @@ impl IndexFile {
     ) -> std::io::Result<()> {
         let name = file_name(generation.segment);
         let file = disk.create_growing(&name)?;
-        let bytes = self.encode(generation, file_bytes, ending);
-        let written = file.write_all_at(&bytes, 0).and_then(|()| file.sync_data());
+        let head = self.encode_head(generation, file_bytes, ending);
+        let mut parts = std::iter::once(&head).chain(&self.encoded_batches);
+        let written = parts
+            .try_fold(0, |offset, part| {
+                file.write_all_at(part, offset)?;
+                Ok(offset + part.len() as u64)
+            })
+            .and_then(|_| file.sync_data());
         if written.is_err() {
             disk.remove(&name)?; // a partial index file is useless
         }
@@ -240,7 +261,10 @@ fn read_whole(file: &Arc<dyn DiskFile>) -> std::io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use multiraft_engine::types::GroupId;
+
     use super::*;
+    use crate::format::Item;
     use crate::sim::SimDisk;
 
     fn header(sequence: u64, bodies_bytes: u32) -> Header {
@@ -253,6 +277,39 @@ mod tests {
             items_bytes: 0,
             file_bytes: 1 << 16,
         }
+    }
+
+    impl IndexFile {
+        fn encode(&self, generation: Generation, file_bytes: u64, ending: Ending) -> Vec<u8> {
+            let head = self.encode_head(generation, file_bytes, ending);
+            [head, self.encoded_batches.concat()].concat()
+        }
+    }
+
+    #[test]
+    fn an_index_file_of_several_parts_is_stored_whole() {
+        let mut items = Vec::new();
+        Item::Meta(vec![7; PART_BYTES / 3].into()).encode(GroupId(1), &mut items);
+        let mut index_file = IndexFile::default();
+        for sequence in 1..=5 {
+            let header = Header {
+                item_count: 1,
+                items_bytes: items.len().try_into().expect("a third of a part"),
+                ..header(sequence, 0)
+            };
+            index_file.push(&header, &items);
+        }
+        assert_eq!(index_file.encoded_batches.len(), 3);
+        let generation = Generation {
+            incarnation: 5,
+            segment: SegmentId(3),
+        };
+        let disk = SimDisk::new();
+        let stored = index_file.store(&*disk, generation, 1 << 24, Ending::Sealed);
+        stored.expect("stored");
+        let found = IndexFile::load(&*disk, generation).expect("found");
+        assert_eq!(found.batches.len(), 5);
+        assert!(found.batches.iter().all(|batch| batch.items == items));
     }
 
     #[test]

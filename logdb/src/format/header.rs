@@ -46,7 +46,7 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
-    fn hasher(self) -> Hasher {
+    pub(crate) fn hasher(self) -> Hasher {
         let mut hasher = Hasher::new();
         hasher.update(&self.incarnation.to_le_bytes());
         hasher.update(&self.segment.0.to_le_bytes());
