@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
+use std::iter::{Cycle, StepBy};
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -29,6 +31,9 @@ use super::tracks::CommitTimes;
 const RESULT_BUCKETS: usize = 16;
 /// The pause before a client retries a failed operation. It is also the polling interval of [`Load::wait_for_completions`].
 const RETRY_PAUSE: Duration = Duration::from_millis(1);
+
+/// The groups of one client.
+type Groups = StepBy<RangeInclusive<u32>>;
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
@@ -110,7 +115,7 @@ impl Load {
             let client = Client {
                 shared: Arc::clone(&shared),
                 bucket: index % RESULT_BUCKETS,
-                groups: groups.into_iter().cycle(),
+                groups: groups.cycle(),
                 window,
                 in_flight: VecDeque::with_capacity(window),
                 retries: Vec::new(),
@@ -173,16 +178,17 @@ impl Load {
 ///
 /// With fewer operations than groups, each client cycles through a share of the groups. Otherwise each client serves one group,
 /// with at most `plan.chunk` operations in flight.
-fn assign_clients(plan: &Plan) -> Vec<(Vec<u32>, usize)> {
+fn assign_clients(plan: &Plan) -> Vec<(Groups, usize)> {
     let (groups, inflight, chunk) = (plan.groups, plan.inflight, plan.chunk);
     if inflight < groups {
-        let share = |index: u32| (index + 1..=groups).step_by(inflight as usize).collect();
+        let share = |index: u32| (index + 1..=groups).step_by(inflight as usize);
         return (0..inflight).map(|index| (share(index), 1)).collect();
     }
     let clients_of_group = |group: u32| {
         let group_inflight = inflight / groups + u32::from(group <= inflight % groups);
         let windows = (0..group_inflight).step_by(chunk as usize);
-        windows.map(move |offset| (vec![group], chunk.min(group_inflight - offset) as usize))
+        let window = move |offset: u32| chunk.min(group_inflight - offset) as usize;
+        windows.map(move |offset| ((group..=group).step_by(1), window(offset)))
     };
     (1..=groups).flat_map(clients_of_group).collect()
 }
@@ -208,7 +214,7 @@ struct Client {
     shared: Arc<Shared>,
     /// The index of the [`ResultBucket`] in which this client records its results.
     bucket: usize,
-    groups: std::iter::Cycle<std::vec::IntoIter<u32>>,
+    groups: Cycle<Groups>,
     window: usize,
     /// The pending operations, oldest first.
     in_flight: VecDeque<Operation>,

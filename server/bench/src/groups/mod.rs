@@ -304,6 +304,7 @@ async fn failover(plan: &Plan, work: &WorkDir, fields: &mut Fields) -> Result<St
         ..plan.clone()
     };
     let load = Load::start(&cluster, Kind::Propose, &plan_for_all_groups);
+    load.commit_times.start_recording();
     sleep(plan.warmup).await;
     load.start_measuring();
     sleep(Duration::from_secs(1)).await;

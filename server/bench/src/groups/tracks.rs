@@ -1,11 +1,13 @@
 //! Tracks each Raft group's commits, so that `multiraft bench failover` can measure how long the groups stall when a node is killed.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The commit times of each group. All times are nanoseconds since `origin`.
 pub(super) struct CommitTimes {
     origin: Instant,
+    /// Whether commits are recorded. Only `failover` needs them.
+    is_recording: AtomicBool,
     /// The time at which a node was killed, or zero before the kill.
     killed_at: AtomicU64,
     /// The index of the killed node.
@@ -29,6 +31,7 @@ impl CommitTimes {
     pub fn new(groups: u32) -> Self {
         Self {
             origin: Instant::now(),
+            is_recording: AtomicBool::new(false),
             killed_at: AtomicU64::new(0),
             victim: AtomicU64::new(0),
             groups: (0..=groups).map(|_| GroupTimes::default()).collect(),
@@ -37,6 +40,10 @@ impl CommitTimes {
 
     fn nanos_since_origin(&self, at: Instant) -> u64 {
         u64::try_from((at - self.origin).as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    pub fn start_recording(&self) {
+        self.is_recording.store(true, Ordering::Relaxed);
     }
 
     /// Starts the measurement: records that the node with the index `victim` is killed now. Returns the current time.
@@ -50,6 +57,9 @@ impl CommitTimes {
 
     /// Records a commit of the group at the node with the index `leader`.
     pub fn record_commit(&self, group: u32, leader: usize, at: Instant) {
+        if !self.is_recording.load(Ordering::Relaxed) {
+            return;
+        }
         let (times, at) = (&self.groups[group as usize], self.nanos_since_origin(at));
         let latest = times.latest.swap(at, Ordering::Relaxed);
         if self.killed_at.load(Ordering::Acquire) == 0 {
