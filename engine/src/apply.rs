@@ -26,7 +26,7 @@ pub(crate) use self::state::ApplyState;
 // `Place` is the public name of the same type.
 pub use self::state::ApplyState as Place;
 use self::state::WaitingProposal;
-use crate::block::Entry;
+use crate::block::{Entry, lists};
 use crate::error::ProposeError;
 use crate::mailbox::IDLE_ITEMS;
 use crate::prefetch;
@@ -184,11 +184,10 @@ impl<M: StateMachine, P> Applier<M, P> {
                     }
                 }
                 ApplyTask::Apply(group, blocks) => {
-                    entries.extend(
-                        blocks
-                            .iter()
-                            .flat_map(|block| block.entries().map(|entry| (group, entry))),
-                    );
+                    for block in &blocks {
+                        entries.extend(block.entries().map(|entry| (group, entry)));
+                    }
+                    lists::recycle(blocks);
                 }
                 // A witness is a voter without a state. Its applied index advances without a call of the state machine.
                 ApplyTask::Pass(group, index) => round.marks.push((group, index)),

@@ -16,7 +16,11 @@
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
 )]
 
-use bytes::{BufMut, Bytes, BytesMut};
+pub(crate) mod chunks;
+#[doc(hidden)]
+pub mod lists;
+
+use bytes::{BufMut, Bytes};
 
 use crate::types::{Index, Term};
 
@@ -33,9 +37,6 @@ const FIRST_INDEX_OFFSET: usize = 8;
 const TERM_OFFSET: usize = 16;
 const COUNT_OFFSET: usize = 24;
 const FLAGS_OFFSET: usize = 28;
-/// The maximum size of a *small* block. `copy_small` stores such a block next to the reference count of its `Bytes`, in one allocation,
-/// so that both share cache lines.
-const SMALL_BYTES: usize = 112;
 /// Set if the payloads of commands are omitted, as on a witness.
 const FLAG_HEADERS_ONLY: u32 = 1;
 /// Set if at least one entry is a configuration change, so that a receiver need not scan the entries.
@@ -95,9 +96,11 @@ pub enum BlockError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
     bytes: Bytes,
+    // Copies of the header's fields. Reading them from `bytes` would cost a cache miss.
     first: Index,
     term: Term,
     count: u32,
+    flags: u32,
 }
 
 impl Block {
@@ -131,26 +134,29 @@ impl Block {
         let total = HEADER_BYTES + entry_bytes;
         assert!(total <= MAX_BLOCK_BYTES, "block of {total} bytes");
         let count = u32::try_from(entries.len()).expect("fewer entries than bytes");
-        let mut bytes = BytesMut::with_capacity(total);
-        bytes.put_u32_le(0); // the checksum is filled in below
-        bytes.put_u32_le(u32::try_from(total).expect("bounded above"));
-        bytes.put_u64_le(first.0);
-        bytes.put_u64_le(term.0);
-        bytes.put_u32_le(count);
-        bytes.put_u32_le(flags | conf_change_flag(entries.iter().map(|(kind, _)| *kind)));
-        for (kind, payload) in entries {
-            bytes.put_u32_le(u32::try_from(payload.len()).expect("bounded above"));
-            bytes.put_u8(*kind as u8);
-            bytes.put_slice(payload);
-        }
-        // The checksum covers all bytes from the length on.
-        let crc = crc32fast::hash(&bytes[LENGTH_OFFSET..]);
-        bytes[CHECKSUM_OFFSET..LENGTH_OFFSET].copy_from_slice(&crc.to_le_bytes());
+        let flags = flags | conf_change_flag(entries.iter().map(|(kind, _)| *kind));
+        let bytes = chunks::fill(total, |bytes| {
+            bytes.put_u32_le(0); // the checksum is filled in below
+            bytes.put_u32_le(u32::try_from(total).expect("bounded above"));
+            bytes.put_u64_le(first.0);
+            bytes.put_u64_le(term.0);
+            bytes.put_u32_le(count);
+            bytes.put_u32_le(flags);
+            for (kind, payload) in entries {
+                bytes.put_u32_le(u32::try_from(payload.len()).expect("bounded above"));
+                bytes.put_u8(*kind as u8);
+                bytes.put_slice(payload);
+            }
+            // The checksum covers all bytes from the length on.
+            let crc = crc32fast::hash(&bytes[LENGTH_OFFSET..]);
+            bytes[CHECKSUM_OFFSET..LENGTH_OFFSET].copy_from_slice(&crc.to_le_bytes());
+        });
         Self {
-            bytes: copy_small(&bytes).unwrap_or_else(|| bytes.freeze()),
+            bytes,
             first,
             term,
             count,
+            flags,
         }
     }
 
@@ -188,7 +194,8 @@ impl Block {
             offset += ENTRY_HEADER_BYTES + u32_at(entry_header, 0) as usize;
         }
         // `FLAG_HEADERS_ONLY` cannot be derived from the entries. All other bits must match them, so an unknown flag is rejected.
-        let checked_flags = u32_at(&bytes, FLAGS_OFFSET) & !FLAG_HEADERS_ONLY;
+        let flags = u32_at(&bytes, FLAGS_OFFSET);
+        let checked_flags = flags & !FLAG_HEADERS_ONLY;
         let entries_fill_block = offset == bytes.len();
         if !entries_fill_block || checked_flags != expected_flags {
             return Err(BlockError::Malformed);
@@ -199,13 +206,14 @@ impl Block {
             first,
             term,
             count,
+            flags,
         })
     }
 
     /// Like [`Self::decode`], but copies the bytes, so that the block does not keep their buffer alive.
     #[doc(hidden)]
     pub fn decode_copy(bytes: &[u8]) -> Result<Self, BlockError> {
-        Self::decode(copy_small(bytes).unwrap_or_else(|| Bytes::copy_from_slice(bytes)))
+        Self::decode(chunks::fill(bytes.len(), |copy| copy.put_slice(bytes)))
     }
 
     /// Returns the length in a block's header. The length's range is validated, but the block's checksum is not.
@@ -249,13 +257,13 @@ impl Block {
     /// Whether the block is in the form that a witness stores, without the payloads of commands.
     #[inline]
     pub fn is_headers_only(&self) -> bool {
-        u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_HEADERS_ONLY != 0
+        self.flags & FLAG_HEADERS_ONLY != 0
     }
 
     /// Whether an entry in it changes the configuration.
     #[inline]
     pub fn has_conf_change(&self) -> bool {
-        u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_CONF_CHANGE != 0
+        self.flags & FLAG_CONF_CHANGE != 0
     }
 
     /// The number of entries.
@@ -301,7 +309,7 @@ impl Block {
             .filter(|entry| (first..=last).contains(&entry.index));
         let entries: Vec<_> = part.map(|entry| (entry.kind, entry.payload)).collect();
         // Only `FLAG_HEADERS_ONLY` is inherited. The encoder derives `FLAG_CONF_CHANGE` from the remaining entries.
-        let flags = u32_at(&self.bytes, FLAGS_OFFSET) & FLAG_HEADERS_ONLY;
+        let flags = self.flags & FLAG_HEADERS_ONLY;
         Self::encode_with_flags(first, self.term, &entries, flags)
     }
 
@@ -317,15 +325,6 @@ impl Block {
             .collect();
         Self::encode_with_flags(self.first, self.term, &entries, FLAG_HEADERS_ONLY)
     }
-}
-
-/// Copies the bytes into one allocation with their reference count. Returns `None` if they exceed `SMALL_BYTES`.
-fn copy_small(bytes: &[u8]) -> Option<Bytes> {
-    let mut buffer = [0; SMALL_BYTES];
-    buffer.get_mut(..bytes.len())?.copy_from_slice(bytes);
-    let mut copy = Bytes::from_owner(buffer);
-    copy.truncate(bytes.len());
-    Some(copy)
 }
 
 /// Returns `FLAG_CONF_CHANGE` if one of the kinds is a configuration change, and no flags (0) otherwise.

@@ -23,6 +23,18 @@ pub fn value<T: ?Sized>(value: &T) {
     }
 }
 
+/// Prefetches the memory into which a vector's next few items will be pushed.
+///
+/// A store that misses the cache delays the next atomic operation, such as the clone of a block, until that store has completed.
+#[inline]
+pub(crate) fn next_pushes<T>(items: &[T]) {
+    let end = items.as_ptr_range().end.cast::<u8>();
+    // Earlier calls have loaded the first two lines. A caller pushes about two items between its calls.
+    for line in 2..=2 + 2 * size_of::<T>() / LINE_BYTES {
+        branches::prefetch_write_data::<_, 0>(end.wrapping_add(line * LINE_BYTES));
+    }
+}
+
 /// Prefetches for a loop whose items hold blocks (encoded runs of log entries). Call it once in each iteration.
 ///
 /// `ahead(n)` returns the blocks of the item that is `n` positions ahead of the loop. Only an item's first block is prefetched,

@@ -38,6 +38,7 @@ mod moving;
 mod pacing;
 mod peer_budget;
 mod peer_silence;
+mod postponed;
 mod recovery;
 mod refill;
 mod rejoining;
@@ -97,6 +98,8 @@ pub struct Shard<P, R> {
     groups: Replicas<P, R>,
     /// The run queue.
     queue: RunQueue<P, R>,
+    /// The groups that may have [postponed inputs](postponed).
+    postponing: Vec<GroupId>,
     /// The context that all replicas share. Despite its name, it lives as long as the shard. Its field `out` collects the work that the
     /// current turn returns.
     turn: Turn<P, R>,
@@ -144,6 +147,7 @@ impl<P, R> Shard<P, R> {
             groups: Replicas::default(),
             turn: Turn::new(id, config, log, is_state_persistent, seed),
             queue: RunQueue::default(),
+            postponing: Vec::new(),
             ticket: 0,
             in_flight: VecDeque::new(),
             spare_batch: BatchInFlight::default(),

@@ -1,4 +1,4 @@
-//! A queue that stores its first item inline.
+//! A queue that stores its first items inline.
 //!
 //! A replica has several queues, and on a node with thousands of groups most of them hold at most one item. On the heap, each
 //! would cost a cache miss at every access, and an allocation whenever its idle group becomes active.
@@ -6,12 +6,12 @@
 use std::collections::VecDeque;
 use std::ops::Index;
 
-/// A queue whose methods behave like those of [`VecDeque`].
+/// A queue whose methods behave like those of [`VecDeque`]. Its first `INLINE` items need no allocation.
 #[derive(Debug, Clone)]
-pub(crate) struct SmallQueue<T> {
-    /// The first item. It is `None` only in an empty queue.
-    first: Option<T>,
-    /// The items after the first. They are allocated when the queue first holds two items.
+pub(crate) struct SmallQueue<T, const INLINE: usize = 1> {
+    /// The first items. No item follows a `None`.
+    head: [Option<T>; INLINE],
+    /// The items after a full `head`. They are allocated when the queue first needs them.
     #[expect(
         clippy::box_collection,
         reason = "one word in each replica instead of four"
@@ -19,56 +19,61 @@ pub(crate) struct SmallQueue<T> {
     tail: Option<Box<VecDeque<T>>>,
 }
 
-impl<T> Default for SmallQueue<T> {
+impl<T, const INLINE: usize> Default for SmallQueue<T, INLINE> {
     fn default() -> Self {
         Self {
-            first: None,
+            head: [const { None }; INLINE],
             tail: None,
         }
     }
 }
 
-impl<T> SmallQueue<T> {
-    /// Returns the items after the first. For an empty queue, this does not touch the heap.
+impl<T, const INLINE: usize> SmallQueue<T, INLINE> {
+    fn head(&self) -> impl DoubleEndedIterator<Item = &T> {
+        self.head.iter().filter_map(Option::as_ref)
+    }
+
+    /// Returns the items after the head. This does not touch the heap unless the head is full.
     fn tail(&self) -> Option<&VecDeque<T>> {
-        self.first.as_ref().and(self.tail.as_deref())
+        self.head[INLINE - 1].as_ref().and(self.tail.as_deref())
+    }
+
+    fn tail_mut(&mut self) -> Option<&mut VecDeque<T>> {
+        self.head[INLINE - 1].as_ref().and(self.tail.as_deref_mut())
     }
 
     pub fn is_empty(&self) -> bool {
-        self.first.is_none()
+        self.front().is_none()
     }
 
     pub fn len(&self) -> usize {
-        usize::from(self.first.is_some()) + self.tail().map_or(0, VecDeque::len)
+        self.head().count() + self.tail().map_or(0, VecDeque::len)
     }
 
     pub fn front(&self) -> Option<&T> {
-        self.first.as_ref()
+        self.head[0].as_ref()
     }
 
     pub fn back(&self) -> Option<&T> {
-        self.tail().and_then(VecDeque::back).or(self.front())
+        (self.tail().and_then(VecDeque::back)).or_else(|| self.head().next_back())
     }
 
     pub fn get(&self, index: usize) -> Option<&T> {
-        index
-            .checked_sub(1)
-            .map_or(self.front(), |index| self.tail()?.get(index))
+        match self.head.get(index) {
+            Some(item) => item.as_ref(),
+            None => self.tail()?.get(index - INLINE),
+        }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &T> {
-        self.first
-            .iter()
-            .chain(self.tail().map(VecDeque::iter).unwrap_or_default())
+        let tail = self.tail().map(VecDeque::iter);
+        self.head().chain(tail.unwrap_or_default())
     }
 
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.first.iter_mut().chain(
-            self.tail
-                .as_deref_mut()
-                .map(VecDeque::iter_mut)
-                .unwrap_or_default(),
-        )
+        let head = self.head.iter_mut().filter_map(Option::as_mut);
+        let tail = self.tail.as_deref_mut().map(VecDeque::iter_mut);
+        head.chain(tail.unwrap_or_default())
     }
 
     pub fn into_iter(mut self) -> impl Iterator<Item = T> {
@@ -76,46 +81,43 @@ impl<T> SmallQueue<T> {
     }
 
     pub fn partition_point(&self, is_before: impl Fn(&T) -> bool) -> usize {
-        if !self.front().is_some_and(&is_before) {
-            return 0;
-        }
-        1 + self
-            .tail()
-            .map_or(0, |tail| tail.partition_point(is_before))
+        let in_head = self.head().take_while(|item| is_before(item)).count();
+        let tail = self.tail().filter(|_| in_head == INLINE);
+        in_head + tail.map_or(0, |tail| tail.partition_point(is_before))
     }
 
     pub fn push_back(&mut self, item: T) {
-        if self.first.is_none() {
-            self.first = Some(item);
-        } else {
-            self.tail.get_or_insert_default().push_back(item);
+        match self.head.iter_mut().find(|place| place.is_none()) {
+            Some(place) => *place = Some(item),
+            None => self.tail.get_or_insert_default().push_back(item),
         }
     }
 
     pub fn pop_front(&mut self) -> Option<T> {
-        let next = self.tail.as_deref_mut().and_then(VecDeque::pop_front);
-        std::mem::replace(&mut self.first, next)
+        self.remove(0)
     }
 
     pub fn pop_back(&mut self) -> Option<T> {
-        self.tail
-            .as_deref_mut()
-            .and_then(VecDeque::pop_back)
-            .or_else(|| self.first.take())
+        let from_tail = self.tail_mut().and_then(VecDeque::pop_back);
+        from_tail.or_else(|| self.head.iter_mut().rev().find_map(Option::take))
     }
 
+    #[inline]
     pub fn remove(&mut self, index: usize) -> Option<T> {
-        match index.checked_sub(1) {
-            Some(index) => self.tail.as_mut()?.remove(index),
-            None => self.pop_front(),
+        if index >= INLINE {
+            return self.tail_mut()?.remove(index - INLINE);
         }
+        // Each later item moves one place forward, which pushes the removed one out.
+        let first_of_tail = self.tail_mut().and_then(VecDeque::pop_front);
+        let places = self.head[index..].iter_mut().rev();
+        places.fold(first_of_tail, |next, place| std::mem::replace(place, next))
     }
 
     pub fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// Frees unused memory, including the whole heap allocation if at most one item is left.
+    /// Frees unused memory, including the whole heap allocation if all items are inline.
     pub fn shrink_to_fit(&mut self) {
         self.tail.take_if(|tail| {
             tail.shrink_to_fit();
@@ -124,7 +126,7 @@ impl<T> SmallQueue<T> {
     }
 }
 
-impl<T> Index<usize> for SmallQueue<T> {
+impl<T, const INLINE: usize> Index<usize> for SmallQueue<T, INLINE> {
     type Output = T;
 
     fn index(&self, index: usize) -> &T {
@@ -132,7 +134,7 @@ impl<T> Index<usize> for SmallQueue<T> {
     }
 }
 
-impl<T> Extend<T> for SmallQueue<T> {
+impl<T, const INLINE: usize> Extend<T> for SmallQueue<T, INLINE> {
     fn extend<I: IntoIterator<Item = T>>(&mut self, items: I) {
         for item in items {
             self.push_back(item);
@@ -140,7 +142,7 @@ impl<T> Extend<T> for SmallQueue<T> {
     }
 }
 
-impl<T> FromIterator<T> for SmallQueue<T> {
+impl<T, const INLINE: usize> FromIterator<T> for SmallQueue<T, INLINE> {
     fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
         let mut queue = Self::default();
         queue.extend(items);
@@ -157,8 +159,13 @@ mod tests {
 
     #[test]
     fn it_behaves_as_a_deque() {
+        compare_with_deque::<1>();
+        compare_with_deque::<2>();
+    }
+
+    fn compare_with_deque<const INLINE: usize>() {
         let (mut small, mut model, mut rng) = (
-            SmallQueue::default(),
+            SmallQueue::<usize, INLINE>::default(),
             VecDeque::new(),
             SmallRng::seed_from_u64(1),
         );

@@ -90,7 +90,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 
-use multiraft_engine::block::Block;
+use multiraft_engine::block::{Block, lists};
 use multiraft_engine::space::Priority;
 use multiraft_engine::traits::{
     GroupWrite, Log, LogError, LogObserver, Room, StoredGroup, WriteBatch,
@@ -268,7 +268,11 @@ impl Log for LogDb {
             state.append(&batch, packed, batch_bytes);
             self.shared.update_is_behind(state); // `room` reports a busy log while too many bytes are pending
             Ok(())
-        })
+        })?;
+        for write in batch.writes {
+            lists::recycle(write.blocks);
+        }
+        Ok(())
     }
 
     fn read(

@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use multiraft_engine::block::lists;
 use multiraft_engine::raft::message::Message;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
@@ -74,15 +75,17 @@ impl FrameWriter {
             return self.finish_frame();
         }
         for item in items.drain(..) {
-            if self.try_add(&item) {
-                continue;
-            }
-            // The message does not fit into the current frame, so it is tried again in an empty one.
-            if !self.builder.is_empty() {
-                self.finish_frame();
-            }
             if !self.try_add(&item) {
-                on_oversized(&item);
+                // The message does not fit into the current frame, so it is tried again in an empty one.
+                if !self.builder.is_empty() {
+                    self.finish_frame();
+                }
+                if !self.try_add(&item) {
+                    on_oversized(&item);
+                }
+            }
+            if let Message::AppendEntries { blocks, .. } = item.message {
+                lists::recycle(blocks);
             }
         }
         if !self.builder.is_empty() {

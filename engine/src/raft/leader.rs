@@ -100,7 +100,7 @@ pub struct Leader {
     last_at_heartbeat: Index,
     /// The number of consecutive ticks for which heartbeats were skipped, because the peers received appends instead.
     skipped_heartbeat_ticks: u32,
-    /// The index and size of each unapplied proposal. The total size is limited, so a proposal is added in two steps. `reserve_bytes`
+    /// The last index and the size of the unapplied proposals of each block. The total size is limited, so a proposal is added in two steps. `reserve_bytes`
     /// checks and counts its size before it is appended. `assign_reservation` records it here afterwards, when its index is known.
     reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.

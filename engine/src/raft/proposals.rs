@@ -276,8 +276,9 @@ impl Group {
             payload.len(),
             self.limits.uncommitted_bytes,
         )?;
+        let starts_block = !self.log.has_staged_command();
         let index = self.log.stage(self.hard_state.term, kind, payload);
-        leader.assign_reservation(index);
+        leader.assign_reservation(index, starts_block);
         leader.schedule_for_all(Wanted::Append);
         Ok(index)
     }

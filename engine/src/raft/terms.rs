@@ -40,6 +40,7 @@ use super::extensions::removal::PeerLog;
 use super::message::{Envelope, Scope};
 use super::read_index::ReadMode;
 use super::rpc::{Incoming, Rpc, Sender};
+use crate::block::lists;
 use crate::compat::messages::{self, Nonces};
 use crate::types::{NodeId, Term};
 
@@ -205,6 +206,7 @@ impl Group {
                 blocks,
             } => {
                 self.on_append(from, prev_index, prev_term, commit, &blocks);
+                lists::recycle(blocks);
             }
             Rpc::Heartbeat { commit, read_round } => {
                 self.on_heartbeat(from, commit, read_round);

@@ -39,6 +39,10 @@ impl ApplyBudget {
         self.bytes == 0 || self.bytes < self.limit
     }
 
+    pub(super) fn is_half_free(&self) -> bool {
+        self.bytes < self.limit / 2
+    }
+
     /// Records that a group now has `bytes` in the apply stage, and whether the group waits for the budget.
     ///
     /// `recorded_bytes` holds the value of `bytes` from the group's previous call. The group stores it, and this call updates it.

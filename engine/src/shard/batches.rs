@@ -15,10 +15,14 @@ use super::effects::AdminResponse;
 use super::replica::Replica;
 use super::run_queue::Step;
 use super::{BootstrapReply, Shard};
+use crate::prefetch;
 use crate::raft::effects::Snapshot;
 use crate::raft::message::Envelope;
 use crate::traits::{GroupWrite, WriteBatch};
 use crate::types::GroupId;
+
+/// A turn is large if it visits at least this many replicas.
+const LARGE_TURN_VISITS: usize = 32;
 
 /// The work that waits until a batch is durable.
 #[derive(Default)]
@@ -69,7 +73,19 @@ impl<P, R> Shard<P, R> {
             self.queue.push(group, Step::Visit);
         }
         let mut in_flight = std::mem::take(&mut self.in_flight);
+        // A large turn allocates its outputs at once, because each growth would copy them.
+        let visits = self.queue.max_visits();
+        if visits >= LARGE_TURN_VISITS {
+            writes.all.reserve(visits);
+            batch.messages.reserve(visits);
+            self.turn.out.send.reserve(2 * visits);
+            self.turn.out.apply.reserve(visits);
+        }
         self.run_queue(|replica, turn| {
+            prefetch::next_pushes(&writes.all);
+            prefetch::next_pushes(&batch.messages);
+            prefetch::next_pushes(&turn.out.send);
+            prefetch::next_pushes(&turn.out.apply);
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
                 // A replica normally finds out at its next input that its write is durable. If work waits for the write, this call

@@ -72,7 +72,8 @@ impl<P, R> Shard<P, R> {
             if let Some(replica) = groups.get_mut(&group) {
                 replica.poll_write(turn); // marks the entries of a completed log write as durable, so that they can be evicted
                 let old_bytes = replica.cache_usage.bytes;
-                let new_bytes = replica.raft.evict_entries(); // returns the bytes that remain cached
+                replica.raft.evict_entries();
+                let new_bytes = replica.raft.log().cache_memory_bytes();
                 replica.cache_usage.is_queued = false;
                 turn.cache_budget
                     .update_usage(group, &mut replica.cache_usage, new_bytes); // queues the group again if entries remain

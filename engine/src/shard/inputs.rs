@@ -8,7 +8,6 @@
 
 use super::effects::AdminResponse;
 use super::replica::Replica;
-use super::run_queue::Step;
 use super::{ApplyTask, Shard, ShardInput};
 use crate::apply::Halted;
 use crate::error::BootstrapError;
@@ -23,6 +22,10 @@ impl<P, R> Shard<P, R> {
     pub(super) fn on_input(&mut self, input: ShardInput<P, R>) {
         // Most inputs go into the run queue. Any other input must not overtake them, so the queued steps run first.
         if !input.uses_run_queue() {
+            // The two exceptions arrive in each turn, and depend on no postponed input.
+            if !matches!(input, ShardInput::Time(_) | ShardInput::Unsent(_)) {
+                self.release_postponed();
+            }
             self.run_steps();
         }
         match input {
@@ -44,11 +47,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::Recover(group, survivors, basis, reply) => {
                 self.on_recover(group, survivors, basis, reply);
             }
-            ShardInput::Applied(applied_indexes) => {
-                for (group, index) in applied_indexes {
-                    self.queue.push(group, Step::Applied(index));
-                }
-            }
+            ShardInput::Applied(applied_indexes) => self.on_applied(applied_indexes),
             ShardInput::Halted(halted) => self.on_halted(halted),
             ShardInput::Unreadable(group, index) => self.step(group, Input::Unreadable(index)),
             ShardInput::Damaged(group, error) => self.with_replica(group, |_, turn| {
@@ -66,7 +65,7 @@ impl<P, R> Shard<P, R> {
             ShardInput::Tick => self.on_tick(),
             ShardInput::Messages(envelopes) => {
                 for envelope in envelopes {
-                    self.queue.push(envelope.group, Step::Message(envelope));
+                    self.queue_or_postpone(envelope);
                 }
             }
             ShardInput::SnapshotReceived(envelope) => self.on_snapshot_received(envelope),

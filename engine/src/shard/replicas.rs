@@ -7,16 +7,24 @@ use std::cell::Cell;
 
 use rustc_hash::FxHashMap;
 
+use super::postponed::Postponed;
 use super::replica::Replica;
 use crate::prefetch;
 use crate::types::GroupId;
 
 /// All replicas of a shard, by group. `P` and `R` are the handles of clients that wait for a proposal and for a read.
 pub(super) struct Replicas<P, R> {
-    /// The replicas are boxed, which keeps the table small for look-ups.
-    by_group: FxHashMap<GroupId, Box<Replica<P, R>>>,
+    by_group: FxHashMap<GroupId, Slot<P, R>>,
     /// The number of look-ups since the previous turn ended.
     lookups: Cell<u64>,
+}
+
+/// One entry of the table. It fits into a cache line with its key.
+pub(super) struct Slot<P, R> {
+    /// The replica is boxed, which keeps the table small for look-ups.
+    pub replica: Box<Replica<P, R>>,
+    /// The inputs that wait for the replica's next visit.
+    pub postponed: Postponed,
 }
 
 impl<P, R> Default for Replicas<P, R> {
@@ -49,14 +57,14 @@ impl<P, R> Replicas<P, R> {
 
     pub(super) fn get(&self, group: &GroupId) -> Option<&Replica<P, R>> {
         self.count_lookup();
-        self.by_group.get(group).map(|replica| &**replica)
+        self.by_group.get(group).map(|slot| &*slot.replica)
     }
 
     /// Warms the CPU cache for later look-ups of these groups. Looking up a whole batch in a row overlaps the cache misses.
     pub(super) fn prefetch_table_entries(&self, groups: impl Iterator<Item = GroupId>) {
         for group in groups {
-            if let Some(replica) = self.by_group.get(&group) {
-                prefetch::value(&replica.group);
+            if let Some(slot) = self.by_group.get(&group) {
+                prefetch::value(&slot.replica.group);
             }
         }
     }
@@ -69,7 +77,7 @@ impl<P, R> Replicas<P, R> {
     /// 2. While it is second, the data that the struct points to is loaded (`prefetch_near`).
     /// 3. While it is first, the data that is two pointers away is loaded (`prefetch_far`).
     pub(super) fn prefetch(&self, mut groups: impl Iterator<Item = GroupId>) {
-        let mut next = || groups.next().and_then(|group| self.by_group.get(&group));
+        let mut next = || Some(&self.by_group.get(&groups.next()?)?.replica);
         let (first, second, third) = (next(), next(), next());
         if let Some(replica) = first {
             replica.raft.prefetch_far();
@@ -83,28 +91,41 @@ impl<P, R> Replicas<P, R> {
     }
 
     pub(super) fn get_mut(&mut self, group: &GroupId) -> Option<&mut Replica<P, R>> {
+        self.slot_mut(*group).map(|slot| &mut *slot.replica)
+    }
+
+    pub(super) fn slot_mut(&mut self, group: GroupId) -> Option<&mut Slot<P, R>> {
         self.count_lookup();
-        self.by_group.get_mut(group).map(|replica| &mut **replica)
+        self.by_group.get_mut(&group)
+    }
+
+    /// Returns the inputs that wait for a replica. This counts as no look-up, because it does not touch the replica.
+    pub(super) fn postponed_mut(&mut self, group: GroupId) -> Option<&mut Postponed> {
+        Some(&mut self.by_group.get_mut(&group)?.postponed)
     }
 
     pub(super) fn insert(&mut self, group: GroupId, replica: Replica<P, R>) {
-        self.by_group.insert(group, Box::new(replica));
+        let slot = Slot {
+            replica: Box::new(replica),
+            postponed: Postponed::default(),
+        };
+        self.by_group.insert(group, slot);
     }
 
     pub(super) fn remove(&mut self, group: &GroupId) -> Option<Replica<P, R>> {
-        self.by_group.remove(group).map(|replica| *replica)
+        self.by_group.remove(group).map(|slot| *slot.replica)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (GroupId, &Replica<P, R>)> {
         let all = sorted_by_group(&self.by_group);
-        all.map(|(&group, replica)| (group, &**replica))
+        all.map(|(&group, slot)| (group, &*slot.replica))
             .inspect(|_| self.count_lookup())
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (GroupId, &mut Replica<P, R>)> {
         let Self { by_group, lookups } = self;
         let all = sorted_by_group(by_group);
-        all.map(|(&group, replica)| (group, &mut **replica))
+        all.map(|(&group, slot)| (group, &mut *slot.replica))
             .inspect(|_| lookups.set(lookups.get() + 1))
     }
 }

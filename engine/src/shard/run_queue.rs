@@ -11,12 +11,13 @@ use bytes::Bytes;
 
 use super::Shard;
 use super::replica::Replica;
+use super::replicas::Slot;
 use super::turn::Turn;
 use crate::error::{ProposeError, ReadError};
 use crate::prefetch;
 use crate::raft::effects::Input;
 use crate::raft::message::Envelope;
-use crate::types::{GroupId, Index};
+use crate::types::GroupId;
 
 /// The minimum capacity to which the queue shrinks, as a number of steps.
 const MIN_CAPACITY: usize = 64;
@@ -27,7 +28,7 @@ const STEP_PREFETCH_DISTANCE: usize = 16;
 
 /// An input for one replica. `P` is the client that waits for a proposal, and `R` the client that waits for a read.
 pub(super) enum Step<P, R> {
-    /// No input. The replica is visited only to collect its effects.
+    /// No input. The replica is visited only to receive its [postponed inputs](super::postponed), and to collect its effects.
     Visit,
     Tick,
     Propose(Bytes, P),
@@ -35,8 +36,6 @@ pub(super) enum Step<P, R> {
     Message(Envelope),
     /// The replica's write with this number is durable.
     Durable(u64),
-    /// The state machine has applied the entries up to this index.
-    Applied(Index),
 }
 
 /// Consecutive steps in the queue that belong to one group.
@@ -80,6 +79,11 @@ impl<P, R> RunQueue<P, R> {
         }
     }
 
+    /// Returns an upper bound for the number of replicas that have steps.
+    pub fn max_visits(&self) -> usize {
+        self.ranges.len()
+    }
+
     /// Frees the capacity that a burst has allocated, but leaves space for four times the current steps.
     pub fn shrink(&mut self) {
         let capacity = MIN_CAPACITY.max(4 * self.steps.len());
@@ -101,7 +105,6 @@ impl<P, R> Replica<P, R> {
                 self.on_message(turn, envelope);
             }
             Step::Durable(number) => self.step(turn, Input::Durable(number)), // `step` passes an input to Raft
-            Step::Applied(index) => self.on_applied(turn, index),
         }
     }
 }
@@ -169,12 +172,14 @@ impl<P, R> Shard<P, R> {
             let positions = ranges.iter().flat_map(|range| range.start..range.end);
             let steps = positions
                 .map(|position| std::mem::replace(&mut queue.steps[position], Step::Visit));
-            if let Some(replica) = self.groups.get_mut(&group) {
+            if let Some(Slot { replica, postponed }) = self.groups.slot_mut(group) {
                 replica.is_dirty = true;
                 replica.raft.reuse_effects(&mut self.turn.spare_effects); // saves an allocation
                 replica.poll_write(&self.turn); // informs Raft if the replica's last write has become durable
+                postponed.deliver(replica, &mut self.turn);
                 steps.for_each(|step| replica.run_step(&mut self.turn, step));
                 finish(replica, &mut self.turn);
+                postponed.plan(replica);
             } else {
                 steps.for_each(|step| self.step_without_replica(group, step));
             }
@@ -197,7 +202,7 @@ impl<P, R> Shard<P, R> {
             // A peer may be asking about a group that this node has left.
             Step::Message(envelope) => self.respond_after_leaving(&envelope),
             Step::Tick => self.turn.tick_scheduler.remove(group), // stops further ticks
-            Step::Visit | Step::Durable(_) | Step::Applied(_) => {} // no response is expected
+            Step::Visit | Step::Durable(_) => {}                  // no response is expected
         }
     }
 }

@@ -124,6 +124,11 @@ impl<P, R> Replica<P, R> {
             })
     }
 
+    /// Whether the replica is awake or lazy.
+    pub(super) fn receives_ticks(&self) -> bool {
+        self.tick_state.is_ticking
+    }
+
     /// Lets a lazy or quiesced core catch up with the ticks up to `tick`. The core must have caught up before it gets any other input.
     pub(super) fn pass_skipped_ticks(&mut self, tick: u64) {
         if let Some(last_tick) = &mut self.tick_state.lazy_caught_up_to {

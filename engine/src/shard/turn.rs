@@ -189,8 +189,17 @@ impl<P, R> Turn<P, R> {
         let shared_until = self.ticks + u64::from(self.limits.election_ticks);
         self.log_sharing
             .update(&self.supervision.log_writers, shared_until);
-        self.is_over_uncommitted_budget =
-            self.uncommitted_bytes >= self.config.queue_bytes / self.config.shards as usize;
+        self.is_over_uncommitted_budget = self.uncommitted_bytes >= self.max_uncommitted_bytes();
+    }
+
+    fn max_uncommitted_bytes(&self) -> usize {
+        self.config.queue_bytes / self.config.shards as usize
+    }
+
+    /// Whether both budgets for unapplied entries are more than half free.
+    pub fn has_ample_budgets(&self) -> bool {
+        self.uncommitted_bytes < self.max_uncommitted_bytes() / 2
+            && self.apply_budget.is_half_free()
     }
 
     /// Returns the log's capacity for new entries of this group. The result can differ from `log_space`, because some

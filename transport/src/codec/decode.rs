@@ -4,7 +4,7 @@
 //! The functions `u8`, `u32` and `u64` each take one integer from the front of a buffer.
 
 use bytes::{Buf, Bytes};
-use multiraft_engine::block::Block;
+use multiraft_engine::block::{Block, lists};
 use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::raft::membership::Membership;
@@ -196,7 +196,11 @@ fn take_vote(meta: &mut Bytes) -> Result<VoteRequest, Error> {
 /// for as long as the group keeps the block, so that 140 bytes could pin 1 MiB.
 fn take_blocks(meta: &mut Bytes, blocks: &mut Bytes) -> Result<Vec<Block>, Error> {
     let count = take_count(meta, 4)?; // each block has a 4-byte length in `meta`
-    let mut taken = Vec::with_capacity(count);
+    let mut taken = if count == 1 {
+        lists::take()
+    } else {
+        Vec::with_capacity(count)
+    };
     for _ in 0..count {
         let length = u32(meta)? as usize;
         let encoded = blocks

@@ -16,6 +16,7 @@
 //! | Thousands of groups | [`quiescence`] | An idle group sends no heartbeats. |
 //! | | [`placement`] | Leaders spread evenly over the nodes. |
 //! | | [`spare_follower`] | Appends to a follower that the quorum does not need may be delayed and batched. |
+//! | | [`urgency`] | An input for which nothing waits may be postponed until the replica has another one. |
 //! | | [`prefetch`] | While one replica handles its input, the memory of the next one is loaded into the CPU cache. |
 //! | Upgrades | [`formats`] | A group uses a new version of the state machine's commands only when all members support it. |
 
@@ -36,3 +37,4 @@ pub(super) mod removal;
 pub(super) mod spare_follower;
 #[cfg(test)]
 mod test_cluster;
+pub(super) mod urgency;

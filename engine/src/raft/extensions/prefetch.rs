@@ -8,9 +8,8 @@ use crate::prefetch;
 use crate::raft::{Group, Role};
 
 impl Group {
-    /// Prefetches the data that is one pointer away: the log's and the leader's state.
+    /// Prefetches the data that is one pointer away: the leader's state.
     pub(crate) fn prefetch_near(&self) {
-        self.log.prefetch();
         if let Role::Leader(leader) = &self.role {
             prefetch::value(&**leader);
         }

@@ -47,9 +47,13 @@ impl Leader {
         self.reserved_bytes
     }
 
-    /// Assigns the last reservation to the entry at `index`.
-    pub(in crate::raft) fn assign_reservation(&mut self, index: Index) {
-        let bytes = std::mem::take(&mut self.unassigned_bytes);
+    /// Assigns the last reservation to the entry at `index`. The entries of one block are applied together, so they share a record.
+    /// `starts_block` is whether the entry is the first of its block.
+    pub(in crate::raft) fn assign_reservation(&mut self, index: Index, starts_block: bool) {
+        let mut bytes = std::mem::take(&mut self.unassigned_bytes);
+        if !starts_block && let Some((_, earlier_bytes)) = self.reservations.pop_back() {
+            bytes += earlier_bytes;
+        }
         self.reservations.push_back((index, bytes));
     }
 }

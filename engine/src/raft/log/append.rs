@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::conf_changes::changes_in;
 use super::{CommittedConflict, RaftLog};
-use crate::block::{Block, EntryKind};
-use crate::raft::log::cache::{blocks_before, push_block};
+use crate::block::{Block, EntryKind, lists};
+use crate::raft::log::cache::blocks_before;
 use crate::types::{Index, Term};
 
 /// The payload size at which the staged entries are sealed into a block.
@@ -25,6 +25,11 @@ impl RaftLog {
             self.seal();
         }
         self.last
+    }
+
+    /// Whether the last entry is a command that is not sealed yet.
+    pub(in crate::raft) fn has_staged_command(&self) -> bool {
+        matches!(self.staged.last(), Some((EntryKind::Normal, _)))
     }
 
     /// Encodes the staged entries into one block, which both the disk and the peers receive.
@@ -134,6 +139,6 @@ impl RaftLog {
     fn push(&mut self, block: Block) {
         self.conf_changes.extend(changes_in(&block));
         self.cache.push(block.clone());
-        push_block(&mut self.unwritten, block);
+        lists::push(&mut self.unwritten, block);
     }
 }

@@ -1,14 +1,14 @@
 //! The in-memory cache of a group's newest log entries. It lets a replica replicate and apply them without reading the disk.
 
-use crate::block::{Block, ENTRY_HEADER_BYTES, HEADER_BYTES};
-use crate::prefetch;
+use crate::block::{Block, lists};
 use crate::small_queue::SmallQueue;
 use crate::types::Index;
 
 /// A sequence of blocks without gaps. A block is an encoded run of consecutive entries.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    blocks: SmallQueue<Block>,
+    /// Two blocks are inline, because a follower keeps each block until the next append brings its commit.
+    blocks: SmallQueue<Block, 2>,
     bytes: usize,
 }
 
@@ -22,15 +22,8 @@ impl Cache {
         self.bytes
     }
 
-    /// Loads the header of the first block, and the header of that block's first entry, into the CPU cache.
-    pub fn prefetch(&self) {
-        if let Some(start) = self
-            .blocks
-            .front()
-            .and_then(|block| block.bytes().get(..HEADER_BYTES + ENTRY_HEADER_BYTES))
-        {
-            prefetch::value(start);
-        }
+    pub fn block_count(&self) -> usize {
+        self.blocks.len()
     }
 
     pub fn shrink_to_fit(&mut self) {
@@ -86,18 +79,9 @@ pub fn cut<'a>(
         if bytes > max_bytes && !parts.is_empty() {
             break;
         }
-        push_block(&mut parts, part);
+        lists::push(&mut parts, part);
     }
     parts
-}
-
-/// Appends a block. Most lists hold only one, so this avoids the initial capacity of four that `Vec::push` allocates.
-pub(super) fn push_block(blocks: &mut Vec<Block>, block: Block) {
-    if blocks.is_empty() {
-        *blocks = vec![block];
-    } else {
-        blocks.push(block);
-    }
 }
 
 /// Returns the parts of `blocks` that hold the entries before `end`.

@@ -3,7 +3,7 @@
 //! The cache holds the newest entries in *blocks*, which are encoded runs of consecutive entries.
 
 use super::RaftLog;
-use crate::block::Block;
+use crate::block::{Block, chunks};
 use crate::raft::effects::Source;
 use crate::traits::LogError;
 use crate::types::Index;
@@ -47,9 +47,9 @@ impl RaftLog {
         self.cache.bytes()
     }
 
-    /// Loads the start of the first cached block into the CPU cache, so that a later read does not stall.
-    pub(in crate::raft) fn prefetch(&self) {
-        self.cache.prefetch();
+    /// Returns the memory that the cached blocks are assumed to take.
+    pub(crate) fn cache_memory_bytes(&self) -> usize {
+        self.cache.bytes() + self.cache.block_count() * chunks::OVERHEAD_BYTES
     }
 
     /// Drops all durable entries from the cache, so that later reads go to the source. Returns the bytes still cached.

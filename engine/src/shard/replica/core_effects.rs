@@ -118,7 +118,8 @@ impl<P, R> Replica<P, R> {
             waits_for_budget,
         );
         turn.fetches.drop_results(self.group); // the core has had its chance to use the entries that were read from the disk
-        let cached_bytes = self.raft.release_entries(); // drops the cached entries that are not needed, and returns the size of the rest
+        self.raft.release_entries(); // drops the cached entries that are not needed
+        let cached_bytes = self.raft.log().cache_memory_bytes();
         turn.cache_budget
             .update_usage(self.group, &mut self.cache_usage, cached_bytes);
         effects

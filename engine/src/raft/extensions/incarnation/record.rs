@@ -38,7 +38,7 @@ impl Group {
         let Role::Leader(leader) = &self.role else {
             return;
         };
-        let may_append_change = self.incarnation != 0
+        let may_append_change = !self.has_all_incarnations()
             && self.may_append_conf_change()
             && !self.configuration.is_joint()
             && self.configuration.contains(self.node);
