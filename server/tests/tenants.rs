@@ -27,6 +27,14 @@ fn bench(nodes: &[&Process], flags: &str) -> String {
     done(nodes, &command.split_whitespace().collect::<Vec<_>>())
 }
 
+/// Checks the memory in a JSON report, whose `--pids` named this process.
+fn assert_memory_is_split(report: &serde_json::Value) {
+    let mib = |field: &str| report["servers"][field].as_u64().expect(field);
+    let (anonymous, mapped_files) = (mib("anonymous_mib"), mib("mapped_files_mib"));
+    assert!(anonymous > 0 && mapped_files > 0, "{report}");
+    assert!(anonymous + mapped_files <= mib("pss_mib"), "{report}");
+}
+
 async fn starts_unloaded(node: &Process) {
     until_page(node, "/metrics", "\nmultiraft_groups_without_leader 0\n").await;
     until_page(node, "/metrics", "\nmultiraft_store_loaded_groups 0\n").await;
@@ -51,7 +59,7 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
     }
     assert_eq!(report["wrong_events"], 0);
     assert!(report["entries_per_fsync"].as_f64() > Some(0.0), "{report}");
-    assert!(report["servers"]["pss_mib"].as_u64() > Some(0));
+    assert_memory_is_split(&report);
 
     let search = bench(&[node], "--keys 20 --writes 50 --find-capacity 600000");
     assert!(search.contains("Capacity: at least 4 tenants."), "{search}");
@@ -62,6 +70,13 @@ async fn the_benchmark_reports_each_kind_of_call_and_names_a_missing_group() {
         &format!("{flags} --isolation prefix --html {}", page.display()),
     );
     assert!(text.contains("Lost or repeated events: 0."), "{text}");
+    for words in [
+        "MiB of anonymous memory",
+        "MiB of mapped files",
+        "page cache",
+    ] {
+        assert!(text.contains(words), "{text}");
+    }
     assert!(std::fs::read_to_string(page).unwrap().contains("<svg"));
     let missing = refused(
         &[node],
@@ -88,9 +103,15 @@ async fn the_benchmarks_leave_no_keys_and_no_scratch_groups() {
         let row: serde_json::Value = serde_json::from_str(row).unwrap();
         assert_eq!(row["call"], call);
         assert!(row["count"].as_u64() >= Some(3), "{row}");
-        assert!(row["servers"]["pss_mib"].as_u64() > Some(0), "{row}");
+        assert_memory_is_split(&row);
     }
-    let table = run(&format!("{kv} --calls get --group 1"));
+    let table = run(&format!(
+        "{kv} --calls get --group 1 --pids {}",
+        std::process::id()
+    ));
+    for words in ["ANONYMOUS MiB", "MAPPED FILES MiB", "page cache"] {
+        assert!(table.contains(words), "{table}");
+    }
     assert!(table.contains("get") && !table.contains("put"), "{table}");
     for flags in [
         ["bench", "kv", "--group=2"],

@@ -4,7 +4,8 @@
 The figures are printed, and no time is asserted. The nodes and their bucket are on the disk of $TMPDIR.
 
 - `shipping` runs `bench tenants` on a cluster without a bucket, and then on one with a bucket. Each run warms up for one
-  backup interval, and measures the next. `--seconds 120` reduces the noise. Memory is the highest peak RSS of a node.
+  backup interval, and measures the next. `--seconds 120` reduces the noise. The peak RSS is the highest of a node.
+  Anonymous memory and the cache of the data directories are sums over the nodes, at the end of the run.
   Ten further puts per second sample the backup's delay, from a put's response until the first object with that revision
   has its final name. The last ten samples are exported as a check.
 - `idle` waits until the groups are unloaded, restarts all nodes, waits 30 s, and reads their metrics for one interval. The counts
@@ -35,7 +36,8 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
 
 from bucket import CONFIG, FOLDER, backup, configure, found
 from json_calls import Endpoint, b64
-from support import PROGRAM, cleanup, main, metric, run, until
+from server_memory import cache_mib
+from support import PROGRAM, cleanup, main, metric, need, run, until
 
 INTERVAL_SECONDS, PROBES_PER_SECOND, VALUE_BYTES, TXN_PUTS, CHANGED_KEYS = 20, 10, 4096, 100, 1000
 KEYS_PER_MIB = (1 << 20) // VALUE_BYTES
@@ -107,7 +109,9 @@ def load(title, nodes):
     assert not report["errors"], report
     writes, cores = report["calls"]["write"], report["servers"]["cores"]
     rate, p99 = writes["count"] / OPTIONS.seconds, writes["latency_us"]["p99"] / 1e3
-    print(f"{title}: {rate:.0f} puts/s, p99 {p99:.1f} ms, {cores} cores, {memory:.0f} MiB a node")
+    print(f"{title}: {rate:.0f} puts/s, p99 {p99:.1f} ms, {cores} cores, a peak RSS of {memory:.0f} MiB a node")
+    anonymous, cache = report["servers"]["anonymous_mib"], cache_mib(*(node.data for node in nodes))
+    print(f"  all nodes: {anonymous} MiB of anonymous memory, {cache:.0f} MiB of cache")
     return cores, memory, probes
 
 
@@ -121,11 +125,12 @@ def delays(probes):
 
 
 def shipping():
+    need("fincore")
     with cluster(OPTIONS.groups) as nodes:
         plain_cores, plain_memory, _ = load("without a bucket", nodes)
     with cluster(OPTIONS.groups, CONFIG) as nodes:
         cores, memory, probes = load("with a bucket", nodes)
-        print(f"  {100 * (cores / plain_cores - 1):+.1f} % CPU, {memory - plain_memory:+.0f} MiB a node")
+        print(f"  {100 * (cores / plain_cores - 1):+.1f} % CPU, {memory - plain_memory:+.0f} MiB of peak RSS a node")
         until("all writes are shipped", lambda: max(delays(probes)) < math.inf)
         ages = sorted(delays(probes))
         median, p99 = ages[len(ages) // 2], ages[len(ages) * 99 // 100]

@@ -3,10 +3,13 @@
 
 The rounds alternate between the systems. Each benchmark gets a new cluster, on the disk of $TMPDIR.
 Under cloud/run, each node has one of its volumes instead.
+
+Anonymous memory is `Pss_Anon`. The cache is the resident pages of the data directories, whether mapped or not.
 """
 
 import argparse
 import contextlib
+import itertools
 import json
 import shutil
 import statistics
@@ -20,11 +23,14 @@ sys.path.append(str(Path(__file__).resolve().parents[1] / "operations"))
 
 from confinement import use_volume
 from json_calls import Endpoint
-from support import PROGRAM, SMALL_SEGMENTS, Node, main, run, spawn
+from server_memory import cache_mib
+from support import PROGRAM, SMALL_SEGMENTS, Node, main, need, run, spawn
 from update import readable, table
 
-COLUMNS = ["Workload", "Requests/s", "p99, ms", "CPU per request, µs", "Memory, MiB"]
+COLUMNS = ["Workload", "Requests/s", "p99, ms", "CPU per request, µs", "Anonymous memory, MiB", "Cache, MiB"]
 SYSTEMS = "multiraft", "etcd"
+# A directory gives ids from 1,000,000,000 on, and the group `kv` has the first.
+FIRST_TENANT = 1_000_000_001
 
 
 def start_multiraft(nodes, endpoints):
@@ -48,8 +54,11 @@ def start_etcd(nodes, etcd):
 
 
 @contextlib.contextmanager
-def cluster(system, etcd):
-    """Yields a function that runs `multiraft bench` against a new cluster, and returns its reports."""
+def cluster(system, etcd, tenants=0):
+    """Yields a function that runs one measurement of `multiraft bench` against a new cluster, and returns its report.
+
+    The report's `servers` gain `cache_mib`. The groups of `tenants` outlive the measurement, so that their files count.
+    """
     nodes = [Node(number) for number in (1, 2, 3)]
     endpoints = ",".join(node.api for node in nodes)
     for node in nodes:
@@ -58,9 +67,17 @@ def cluster(system, etcd):
         start_etcd(nodes, etcd)
     else:
         start_multiraft(nodes, endpoints)
+        if tenants:
+            run(PROGRAM, "group", "create", *(f"tenant-{number}" for number in range(tenants)), "--endpoint", endpoints)
     pids = ",".join(str(node.process.pid) for node in nodes)
     flags = ["--endpoint", endpoints, "--pids", pids, "--timeout=60s", "--json"]
-    yield lambda line: map(json.loads, run(PROGRAM, "bench", *line.split(), *flags, timeout=None).splitlines())
+
+    def bench(line):
+        report = json.loads(run(PROGRAM, "bench", *line.split(), *flags, timeout=None))
+        report["servers"]["cache_mib"] = cache_mib(*(node.data for node in nodes))
+        return report
+
+    yield bench
     for node in nodes:
         node.kill()
         shutil.rmtree(node.data.resolve())
@@ -68,24 +85,27 @@ def cluster(system, etcd):
 
 
 def figures(rate, call, servers):
-    return rate, call["latency_us"]["p99"] / 1e3, servers["cores"] / rate * 1e6, servers["pss_mib"]
+    memory = servers["anonymous_mib"], servers["cache_mib"]
+    return rate, call["latency_us"]["p99"] / 1e3, servers["cores"] / rate * 1e6, *memory
 
 
 def one_round(system, options):
     """Yields each workload's name and figures."""
     seconds = options.seconds
     with cluster(system, options.etcd) as bench:
-        # etcd ignores the group.
-        for row in bench(f"kv --group kv --inflight 1,64 --warmup 0.5 --seconds {seconds}"):
-            yield f"{row['call'].title()}, {row['inflight']} in flight", figures(row["per_s"], row, row["servers"])
+        for inflight, call in itertools.product((1, 64), ("put", "get")):
+            # etcd ignores the group.
+            row = bench(f"kv --group kv --calls {call} --inflight {inflight} --warmup 0.5 --seconds {seconds}")
+            yield f"{call.title()}, {inflight} in flight", figures(row["per_s"], row, row["servers"])
     isolation = "prefix" if system == "etcd" else "group"
     load = f"tenants --isolation {isolation} --warmup {2 * seconds}"
-    with cluster(system, options.etcd) as bench:
-        (report,) = bench(f"{load} --seconds {5 * seconds} --tenants {options.tenants}")
+    with cluster(system, options.etcd, options.tenants) as bench:
+        groups = "" if system == "etcd" else f"--first-group {FIRST_TENANT}"
+        report = bench(f"{load} {groups} --seconds {5 * seconds} --tenants {options.tenants}")
         yield f"{options.tenants:,} tenants", tenant_figures(report)
     with cluster(system, options.etcd) as bench, ThreadPoolExecutor() as pool:
         flood = pool.submit(bench, f"kv --group kv --calls put --inflight 256 --warmup 1 --seconds {8 * seconds}")
-        (report,) = bench(f"{load} --seconds {3 * seconds} --tenants 20 --keys 10 --kinds 1")
+        report = bench(f"{load} --seconds {3 * seconds} --tenants 20 --keys 10 --kinds 1")
         assert not flood.done(), f"the flood has ended early ({flood.exception()}): raise --seconds"
         flood.result()
         # The servers' costs are the flood's.
@@ -104,6 +124,7 @@ def cell(ours, theirs):
 
 
 def compare(options):
+    need("fincore")
     for program in PROGRAM, options.etcd:
         print(run(program, "--version").splitlines()[0], "in", tempfile.gettempdir(), file=sys.stderr)
     results = defaultdict(lambda: defaultdict(list))

@@ -4,7 +4,7 @@
 The load has watches, compactions, lists, leases, a slow snapshot reader, deleted and new tenants, and killed nodes.
 Each node has a memory cgroup. Under cloud/run, it also has one of the emulated volumes.
 
-Usage: soak.py PROGRAM BASE-PORT [MINUTES [TENANTS]]. It needs root, etcdctl and a release build.
+Usage: soak.py PROGRAM BASE-PORT [MINUTES [TENANTS]]. It needs root, etcdctl, fincore and a release build.
 A shorter run has the same events at shorter intervals, so it needs fewer tenants. It may end before its figures are steady.
 """
 
@@ -31,6 +31,7 @@ from bucket import CONFIG, FOLDER, backup, configure
 from confinement import limited_program, use_volume
 from fleet import OPERATOR, as_operator, form
 from json_calls import b64
+from server_memory import anonymous_mib, cache_mib
 from soak_verdict import KILL_SECONDS, Figure, follows_kill, p99
 from support import PATIENCE_SECONDS, PROGRAM, Node, cleanup, fetch, main, metric, need, run, spawn, until
 
@@ -174,7 +175,7 @@ class Resources:
         self.nodes, self.disk, self.excess = nodes, Figure("disk, MiB"), -float("inf")
         file_limit, _ = resource.prlimit(nodes[0].process.pid, resource.RLIMIT_NOFILE)
         self.figures = [
-            Figure("memory, MiB"),
+            Figure("anonymous memory, MiB"),
             Figure("store descriptors", bound=min(file_limit // 16, 8192)),  # the cache in server/kv/src/store/tree.rs
             Figure("log descriptors", bound=(LOG_MIB + TENANTS / 2) / SEGMENT_MIB),
             Figure("other descriptors"),
@@ -182,18 +183,19 @@ class Resources:
             Figure("bucket, MiB"),
             self.disk,
         ]
-        print("second", *(figure.name for figure in self.figures), sep="\t")
+        # The cache is not judged, because it grows until the cgroup's limit.
+        print("second", *(figure.name for figure in self.figures), "cache, MiB", sep="\t")
 
     def sample(self, second: int) -> None:
         process = Path(f"/proc/{self.nodes[0].process.pid}")
-        memory = int((process / "status").read_text().split("RssAnon:")[1].split()[0]) / 1024
+        memory = anonymous_mib(self.nodes[0].process.pid)
         disk = max(disk_mib(node.data.resolve()) for node in self.nodes)
         values = [memory, *descriptors(self.nodes[0]), len(os.listdir(process / "task")), disk_mib(FOLDER), disk]
         for figure, value in zip(self.figures, values, strict=True):
             figure.samples.append((time.monotonic(), value))
         self.disk.bound = DISK_CONSTANT_MIB + 2 * metric(self.nodes[0].metrics, "groups_bytes") / MIB
         self.excess = max(self.excess, disk - self.disk.bound)
-        print(second, *map(round, values), sep="\t", flush=True)
+        print(second, *map(round, values), round(cache_mib(self.nodes[0].data)), sep="\t", flush=True)
 
 
 def form_confined() -> dict[Node, Path]:
@@ -218,7 +220,7 @@ def restart(node: Node, program: Path) -> None:
 
 
 def test() -> None:
-    need("etcdctl")
+    need("etcdctl", "fincore")
     configure()
     programs = form_confined()
     nodes = list(programs)

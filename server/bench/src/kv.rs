@@ -21,7 +21,7 @@ use crate::internal::{Error, Running};
 use crate::measure::{count_f64, new_histogram};
 use crate::plot::figure_table;
 use crate::stop::{POLL, Signals, Stop};
-use crate::usage::{Servers, Usage};
+use crate::usage::{MEMORY_NOTE, Servers, Usage};
 use crate::{Figure, Latency, OutputFormat, print, print_line, spinner};
 
 /// The command's name in error messages.
@@ -55,7 +55,7 @@ pub struct KvBenchArgs {
     /// The duration of each measurement.
     #[arg(long, default_value = "5", value_parser = seconds)]
     seconds: Duration,
-    /// The process ids of servers on this machine, whose CPU time and memory are reported.
+    /// The process ids of servers on this machine, whose CPU time, anonymous memory and mapped files are reported.
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pids: Vec<u32>,
 }
@@ -277,8 +277,9 @@ impl Load {
 
 fn table(rows: &[Row]) -> String {
     let mut header = vec!["CALL", "IN FLIGHT", "PER SECOND", "P50 ms", "P99 ms"];
-    if rows.iter().any(|row| row.servers.is_some()) {
-        header.extend(["CPU µs EACH", "MEMORY MiB"]);
+    let has_servers = rows.iter().any(|row| row.servers.is_some());
+    if has_servers {
+        header.extend(["CPU µs EACH", "ANONYMOUS MiB", "MAPPED FILES MiB"]);
     }
     let mut table = figure_table(header);
     for row in rows {
@@ -288,9 +289,14 @@ fn table(rows: &[Row]) -> String {
         if let Some(servers) = row.servers {
             // The servers' CPU time for each call, in microseconds.
             cells.push(readable(servers.cores.0 / row.per_s.0 * 1e6));
-            cells.push(servers.pss_mib.to_string());
+            cells.push(servers.anonymous_mib.to_string());
+            cells.push(servers.mapped_files_mib.to_string());
         }
         table.add_row(cells);
     }
-    table.to_string()
+    if has_servers {
+        format!("{table}\n{MEMORY_NOTE}")
+    } else {
+        table.to_string()
+    }
 }

@@ -11,6 +11,10 @@ use crate::{BenchError, Figure};
 /// Linux reports CPU time in hundredths of a second.
 pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
+/// Tells the reader of a text report what its figures of memory leave out.
+pub(super) const MEMORY_NOTE: &str =
+    "Neither anonymous memory nor mapped files include the page cache of unmapped files.";
+
 /// The resource counters at one moment, summed over the processes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Usage {
@@ -18,6 +22,10 @@ pub(super) struct Usage {
     written_bytes: u64,
     /// The proportional set size, which divides shared memory among the processes that map it.
     pss_kib: u64,
+    /// The part of `pss_kib` that no file backs, such as heaps and stacks.
+    anonymous_kib: u64,
+    /// The part of `pss_kib` in mapped files, including the program itself.
+    mapped_files_kib: u64,
 }
 
 /// The servers' resource usage during the measurement.
@@ -26,7 +34,12 @@ pub(super) struct Servers {
     /// The CPU time divided by the elapsed time.
     pub cores: Figure,
     pub written_mib_per_s: Figure,
+    /// This counts a cached page of a file only while it is mapped, so it cannot compare a server that maps its data with one that
+    /// reads it.
     pub pss_mib: u64,
+    pub anonymous_mib: u64,
+    /// The resident pages of mapped files. The page cache of unmapped files is in no field.
+    pub mapped_files_mib: u64,
 }
 
 impl Usage {
@@ -52,7 +65,10 @@ impl Usage {
                 .filter_map(|ticks| ticks.parse::<u64>().ok());
             usage.cpu_ticks += times.sum::<u64>();
             usage.written_bytes += number_after(&read("io")?, "write_bytes:");
-            usage.pss_kib += number_after(&read("smaps_rollup")?, "Pss:");
+            let rollup = read("smaps_rollup")?;
+            usage.pss_kib += number_after(&rollup, "Pss:");
+            usage.anonymous_kib += number_after(&rollup, "Pss_Anon:");
+            usage.mapped_files_kib += number_after(&rollup, "Pss_File:");
         }
         Ok(usage)
     }
@@ -66,6 +82,8 @@ impl Usage {
                 rate(self.written_bytes, before.written_bytes) / f64::from(1 << 20),
             ),
             pss_mib: self.pss_kib >> 10,
+            anonymous_mib: self.anonymous_kib >> 10,
+            mapped_files_mib: self.mapped_files_kib >> 10,
         }
     }
 }

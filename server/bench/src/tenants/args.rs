@@ -69,7 +69,7 @@ pub struct TenantsArgs {
     /// The duration of the measurement, in seconds.
     #[arg(long, default_value_t = 20, value_parser = value_parser!(u64).range(1..=1 << 24))]
     pub(super) seconds: u64,
-    /// The process ids of servers on this machine, whose CPU time, writes and memory are reported.
+    /// The process ids of servers on this machine, whose CPU time, writes, anonymous memory and mapped files are reported.
     #[arg(long, value_name = "PID", value_delimiter = ',')]
     pub(super) pids: Vec<u32>,
     /// Find the largest number of tenants whose p99 write latency stays within this limit, with no failed call.

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::measure::{count_f64, new_histogram};
 use crate::page::{self, Axis, Curve};
-use crate::usage::Servers;
+use crate::usage::{MEMORY_NOTE, Servers};
 use crate::{BenchError, Figure, Latency, plot};
 
 /// The label of the horizontal axis of the tail latency charts.
@@ -180,9 +180,10 @@ impl Report {
         lines.extend((problems.first_error.iter()).map(|error| format!("First failure: {error}")));
         if let Some(servers) = self.servers {
             lines.push(format!(
-                "Servers: {:.2} cores, {:.1} MiB/s written, {} MiB of memory (PSS).",
-                servers.cores.0, servers.written_mib_per_s.0, servers.pss_mib
+                "Servers: {:.2} cores, {:.1} MiB/s written, {} MiB of anonymous memory, {} MiB of mapped files.",
+                servers.cores.0, servers.written_mib_per_s.0, servers.anonymous_mib, servers.mapped_files_mib
             ));
+            lines.push(MEMORY_NOTE.to_owned());
         }
         if let Some(Figure(entries)) = self.entries_per_fsync {
             lines.push(format!("Log: {entries:.1} entries per fsync."));
