@@ -1,4 +1,0 @@
-// Package client declares the library's client session for `go vet`.
-package client
-
-type Session struct{}
