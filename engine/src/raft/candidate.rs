@@ -44,11 +44,11 @@ pub struct Candidate {
 
 impl Candidate {
     /// Creates the candidate of a quorum recovery ([`super::extensions::recovery`]).
-    pub(super) fn for_recovery(survivors: BTreeSet<NodeId>) -> Self {
-        Self {
+    pub(super) fn for_recovery(survivors: BTreeSet<NodeId>) -> Box<Self> {
+        Box::new(Self {
             survivors: Some(survivors),
             ..Self::default()
-        }
+        })
     }
 }
 
@@ -109,7 +109,7 @@ impl Group {
     }
 
     fn become_pre_candidate(&mut self) {
-        self.role = Role::PreCandidate(Candidate::default());
+        self.role = Role::PreCandidate(Box::default());
         if self.leader.is_some() {
             self.set_leader(None);
         }
@@ -129,7 +129,7 @@ impl Group {
         );
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.node);
-        self.role = Role::Candidate(Candidate::default());
+        self.role = Role::Candidate(Box::default());
         self.set_leader(None);
         self.reset_election_timer();
         self.request_votes(transfer);

@@ -96,12 +96,12 @@ use self::timers::ElectionTimer;
 use crate::traits::Room;
 use crate::types::{GroupId, HardState, Index, Moment, NodeId, Term};
 
-/// A replica's role in its current term (Raft §5.1), with the state that only this role needs.
+/// A replica's role in its current term (Raft §5.1), with the state that only this role needs. The boxes keep a follower small.
 #[derive(Debug)]
 enum Role {
     Follower,
-    PreCandidate(Candidate),
-    Candidate(Candidate),
+    PreCandidate(Box<Candidate>),
+    Candidate(Box<Candidate>),
     Leader(Box<Leader>),
 }
 

@@ -96,8 +96,8 @@ pub struct Progress {
     client_awaited_commit: Index,
     /// Whether appends wait for the peer's next response: a probe is in flight, the window is full, or an append was dropped.
     paused: bool,
-    /// The last index and the size of each append in flight. The slower follower often gets an append before it acknowledges the last.
-    inflight: SmallQueue<(Index, usize), 2>,
+    /// The last index and the size of each append in flight.
+    inflight: SmallQueue<(Index, usize)>,
     inflight_bytes: usize,
 }
 

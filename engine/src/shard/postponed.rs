@@ -46,13 +46,17 @@ struct Acknowledgement {
 }
 
 impl Postponed {
+    pub(super) fn applied(&self) -> Option<Index> {
+        Some(self.applied).filter(|&index| index > Index::ZERO)
+    }
+
     fn is_empty(&self) -> bool {
-        self.applied == Index::ZERO && self.acknowledgement.is_none()
+        self.applied().is_none() && self.acknowledgement.is_none()
     }
 
     /// Passes the postponed inputs to their replica, at the start of a visit.
     pub(super) fn deliver<P, R>(&mut self, replica: &mut Replica<P, R>, turn: &mut Turn<P, R>) {
-        if self.applied > Index::ZERO {
+        if self.applied().is_some() {
             replica.on_applied(turn, std::mem::take(&mut self.applied));
         }
         if let Some(Acknowledgement {

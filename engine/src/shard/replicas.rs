@@ -56,8 +56,12 @@ impl<P, R> Replicas<P, R> {
     }
 
     pub(super) fn get(&self, group: &GroupId) -> Option<&Replica<P, R>> {
+        self.slot(*group).map(|slot| &*slot.replica)
+    }
+
+    pub(super) fn slot(&self, group: GroupId) -> Option<&Slot<P, R>> {
         self.count_lookup();
-        self.by_group.get(group).map(|slot| &*slot.replica)
+        self.by_group.get(&group)
     }
 
     /// Warms the CPU cache for later look-ups of these groups. Looking up a whole batch in a row overlaps the cache misses.

@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use super::replicas::Slot;
 use super::turn::Turn;
 use super::{RejoinPolicy, Shard, Supervision};
 use crate::config::Config;
@@ -17,7 +18,7 @@ use crate::snapshot::SnapshotStore;
 use crate::start::Start;
 use crate::state_machine::StateMachine;
 use crate::traits::{Log, WriteBatch};
-use crate::types::GroupId;
+use crate::types::{GroupId, Index};
 
 /// Callbacks that let a test inspect each Raft core during a turn of its shard.
 pub trait Observer: Send + Sync {
@@ -76,6 +77,13 @@ impl<P, R> Shard<P, R> {
     /// The core of a replica in this shard.
     pub fn core(&self, group: GroupId) -> Option<&Group> {
         self.groups.get(&group).map(|replica| &replica.raft)
+    }
+
+    /// The applied index that a replica's core has, or is certain to get with its next tick.
+    pub fn reported_applied(&self, group: GroupId) -> Option<Index> {
+        let Slot { replica, postponed } = self.groups.slot(group)?;
+        let coming = postponed.applied().filter(|_| replica.receives_ticks());
+        Some(coming.unwrap_or(replica.raft.log().applied()))
     }
 
     /// Whether a group is moving from this shard to another. That group's inputs may be queued meanwhile, and then handled in one

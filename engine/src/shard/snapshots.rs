@@ -45,7 +45,7 @@ const RETRY_ELECTION_TIMEOUTS: u64 = 10;
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
     /// The newest durable snapshot on this node.
-    newest: Option<Snapshot>,
+    newest: Option<Box<Snapshot>>,
     /// The index up to which the state machine has persisted its state.
     flushed_index: Index,
     /// Whether a save, which is either a snapshot or a flush, is in progress.
@@ -66,14 +66,14 @@ pub(super) struct Snapshots {
     is_restoring: bool,
     /// The snapshot that waits for the running restore. Two concurrent restores could finish in the wrong order, and leave the
     /// older state.
-    restore_next: Option<Snapshot>,
+    restore_next: Option<Box<Snapshot>>,
 }
 
 impl Snapshots {
     /// `newest` is the newest stored snapshot. `compacted` is the log's last compacted index, up to which the state counts as durable.
     pub fn new(newest: Option<Snapshot>, compacted: Index) -> Self {
         Self {
-            newest,
+            newest: newest.map(Box::new),
             flushed_index: compacted,
             ..Self::default()
         }
@@ -96,7 +96,7 @@ impl Snapshots {
 
     /// Returns the newest durable snapshot on this node.
     pub fn newest(&self) -> Option<&Snapshot> {
-        self.newest.as_ref()
+        self.newest.as_deref()
     }
 
     /// Returns the last index that the newest snapshot covers, or zero.
@@ -117,7 +117,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn record_snapshot(&mut self, snapshot: Snapshot) {
         self.retention.on_file_used(snapshot.index); // `retention` decides when an unused file is deleted
         if snapshot.index > self.snapshots.index() {
-            self.snapshots.newest = Some(snapshot);
+            self.snapshots.newest = Some(Box::new(snapshot));
         }
     }
 

@@ -383,7 +383,8 @@ fn a_witness_that_is_removed_and_comes_back_with_data_gets_the_state() {
         tick(&mut nodes);
     }
     still_writes_to(&mut nodes);
-    tick(&mut nodes); // it tells the commit index
+    tick(&mut nodes);
+    tick(&mut nodes); // the second tick tells the commit index
     let [leader, learner] = nodes.each_mut().map(|node| node.status().remove(0));
     assert_eq!(learner.membership, leader.membership);
     assert_eq!(learner.applied, leader.applied);

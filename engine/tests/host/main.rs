@@ -18,6 +18,7 @@ mod isolation;
 mod limits;
 mod members;
 mod pacing;
+mod postponed;
 mod requests;
 mod rests;
 mod retention;

@@ -66,7 +66,7 @@ fn a_rest_that_evidence_has_overtaken_is_refused() {
     nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 0));
     talk(&mut nodes);
     let [leader, follower] = &mut nodes;
-    leader.inbox.push(ShardInput::Tick);
+    leader.inbox.extend([ShardInput::Tick, ShardInput::Tick]);
     leader.settle();
     assert!(rests(leader));
     follower.inbox.push(ShardInput::PeerDown(id(1)));
@@ -112,13 +112,38 @@ fn appends_stand_in_for_two_heartbeats_in_a_row() {
     assert_eq!(beats, [false, false, true, false, false, true]);
 }
 
+/// Before each tick, the group commits a proposal and is idle again.
+#[test]
+fn a_busy_group_stays_awake_and_needs_one_heartbeat_in_an_election_timeout() {
+    let mut nodes = resting_pair(2);
+    let mut sent = Vec::new();
+    for request in 0..18 {
+        nodes[0]
+            .inbox
+            .push(ShardInput::Propose(GROUP, COMMAND, request));
+        talk(&mut nodes);
+        nodes[0].inbox.push(ShardInput::Tick);
+        nodes[0].settle();
+        sent.extend(nodes[0].outbox.iter().map(|sent| sent.message.clone()));
+    }
+    assert!(
+        matches!(
+            sent[..],
+            [Message::Heartbeat { .. }, Message::Heartbeat { .. }]
+        ),
+        "{sent:?}"
+    );
+    pass(&mut nodes, 3);
+    assert!(nodes.iter_mut().all(rests));
+}
+
 /// One of them may have removed the follower, and no leader would wake it again (seed 10002230).
 #[test]
 fn a_rest_that_entries_have_overtaken_is_refused() {
     let mut nodes = resting_pair(2);
     nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 0));
     talk(&mut nodes);
-    nodes[0].inbox.push(ShardInput::Tick);
+    nodes[0].inbox.extend([ShardInput::Tick, ShardInput::Tick]);
     nodes[0].settle();
     assert!(rests(&mut nodes[0]));
     let late = std::mem::take(&mut nodes[0].outbox);

@@ -46,6 +46,7 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
+    /// Returns a checksum that is seeded with this generation.
     pub(crate) fn hasher(self) -> Hasher {
         let mut hasher = Hasher::new();
         hasher.update(&self.incarnation.to_le_bytes());

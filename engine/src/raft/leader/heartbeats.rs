@@ -67,7 +67,7 @@ impl Leader {
     ///
     /// - The log has grown since heartbeats were last due, and each peer was sent all of it.
     /// - Heartbeats are skipped for at most a quarter of an election timeout, because an append may queue behind other data. The limit
-    ///   is a whole timeout while each peer acknowledges one of the new entries, which proves that the appends arrive in time. Some
+    ///   is four times as high while each peer acknowledges one of the new entries, which proves that the appends arrive in time. Some
     ///   heartbeats must remain, because a peer that has lost its state machine's data asks for a snapshot in response.
     /// - No read waits, and reads use no lease (`ReadMode::Index`). Waiting reads and leases both need heartbeat responses.
     pub(super) fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
@@ -76,11 +76,8 @@ impl Leader {
         let skipped_ticks =
             std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
         let was_sent_whole_log = |peer: &Progress| peer.next > last && !peer.is_paused();
-        let max_skipped_ticks = if self.peers.values().all(|peer| peer.matched > previous_last) {
-            limits.election_ticks
-        } else {
-            limits.election_ticks / 4
-        };
+        let do_appends_arrive = self.peers.values().all(|peer| peer.matched > previous_last);
+        let max_skipped_ticks = limits.election_ticks / 4 * if do_appends_arrive { 4 } else { 1 };
         let is_skipped = previous_last < last
             && skipped_ticks <= max_skipped_ticks
             && limits.reads == ReadMode::Index

@@ -124,7 +124,7 @@ impl<P, R> Replica<P, R> {
     /// Starts to restore the state from a snapshot. The log must already be durably reset to continue after that snapshot.
     pub(in crate::shard) fn restore_state(&mut self, turn: &mut Turn<P, R>, snapshot: Snapshot) {
         if self.snapshots.is_restoring {
-            self.snapshots.restore_next = Some(snapshot); // even a witness waits for the running restore
+            self.snapshots.restore_next = Some(Box::new(snapshot)); // even a witness waits for the running restore
         } else if self.is_witness {
             // `Pass` only advances the applied index, after the pending tasks for earlier entries.
             let task = ApplyTask::Pass(self.group, snapshot.index);
@@ -141,7 +141,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn finish_restore(&mut self, turn: &mut Turn<P, R>) {
         self.snapshots.is_restoring = false;
         if let Some(next) = self.snapshots.restore_next.take() {
-            self.restore_state(turn, next);
+            self.restore_state(turn, *next);
         }
     }
 }

@@ -38,7 +38,7 @@ impl Source for ReplicaSource<'_> {
     /// Returns the newest snapshot if it reaches the index `from`. Otherwise records that a peer needs such a snapshot, so that
     /// `Replica::maybe_save` creates one.
     fn snapshot(&mut self, from: Index) -> Option<Snapshot> {
-        let newest = self.snapshots.newest.clone();
+        let newest = self.snapshots.newest().cloned();
         let found = newest.filter(|snapshot| snapshot.index >= from);
         if found.is_none() {
             self.snapshots.min_index_for_peer = self.snapshots.min_index_for_peer.max(from);

@@ -153,10 +153,13 @@ impl Judge {
         };
         let log = core.log();
         let has_state = !(log.has_pending_snapshot() || log.is_halted() || contents.is_damaged);
-        if has_state && !replica.disk.description.is_witness && log.applied() != applied {
+        let process = replica.process.as_ref();
+        let reported = process
+            .and_then(|it| it.reported_applied())
+            .unwrap_or_default();
+        if has_state && !replica.disk.description.is_witness && reported != applied {
             return Rule::Storage.broken(format!(
-                "n{node} takes entry {} for applied, but its state ends with entry {applied}",
-                log.applied()
+                "n{node} takes entry {reported} for applied, but its state ends with entry {applied}"
             ));
         }
         let (memory, disk) = (self.records[node].memory, self.records[node].disk);

@@ -146,6 +146,11 @@ impl Process {
         self.lanes[self.home].shard.core(self.group)
     }
 
+    /// The applied index that the core has, or gets with its next tick.
+    pub fn reported_applied(&self) -> Option<Index> {
+        self.lanes[self.home].shard.reported_applied(self.group)
+    }
+
     /// The group's shard, for a call that a host makes between two turns.
     pub fn shard(&mut self) -> &mut Shard<u64, u64> {
         let lane = &mut self.lanes[self.home];
