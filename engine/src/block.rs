@@ -65,7 +65,9 @@ impl EntryKind {
     }
 }
 
-/// One log entry. Its payload shares the memory of its block.
+/// One log entry.
+///
+/// The payload shares the memory of its block, and a small block shares 1 KiB with others. Copy a payload that is kept for long.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Position in the log, from 1.

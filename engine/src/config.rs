@@ -68,7 +68,7 @@ pub struct Config {
     /// The maximum bytes of committed entries that wait to be applied, for all groups together.
     pub apply_bytes: usize,
     /// The maximum bytes of recent entries that stay in memory, for all groups together. Entries that are not yet durable do
-    /// not count. Older entries are read from the log when a peer needs them.
+    /// not count. Each block of entries counts with 256 bytes of overhead. Older entries are read from the log when a peer needs them.
     pub entry_cache_bytes: usize,
     /// The timeout of a request that was forwarded to the leader, in ticks.
     pub forward_ticks: u32,
