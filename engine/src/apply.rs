@@ -80,6 +80,9 @@ pub struct Applier<M, P> {
     /// The entries that were taken from tasks, but are not applied yet. Between rounds, these are the entries that
     /// [`Self::try_run`] could not apply without blocking. The next round applies them first.
     unapplied: Vec<(GroupId, Entry)>,
+    /// The new applied indexes of witnesses. They are reported after the collected entries, because a replica may have had data a
+    /// moment ago, and its indexes must arrive in order.
+    passed: Vec<(GroupId, Index)>,
 }
 
 impl<M: StateMachine, P> Applier<M, P> {
@@ -90,6 +93,7 @@ impl<M: StateMachine, P> Applier<M, P> {
             apply_states: FxHashMap::default(),
             halted: BTreeSet::new(),
             unapplied: Vec::new(),
+            passed: Vec::new(),
         }
     }
 
@@ -190,7 +194,7 @@ impl<M: StateMachine, P> Applier<M, P> {
                     lists::recycle(blocks);
                 }
                 // A witness is a voter without a state. Its applied index advances without a call of the state machine.
-                ApplyTask::Pass(group, index) => round.marks.push((group, index)),
+                ApplyTask::Pass(group, index) => self.passed.push((group, index)),
                 // A read or a failed snapshot has found damage in the group's state, so the group halts.
                 ApplyTask::Stop(group, error) => {
                     self.apply_entries(&mut entries, &mut round)?;
@@ -250,12 +254,12 @@ impl<M: StateMachine, P> Applier<M, P> {
         if !self.halted.is_empty() {
             entries.retain(|(group, _)| !self.halted.contains(group));
         }
-        if entries.is_empty() {
-            return Ok(());
+        if !entries.is_empty() {
+            let entries = std::mem::take(entries);
+            let outputs = self.machine.apply(&entries)?;
+            self.on_outputs(&entries, outputs, round);
         }
-        let entries = std::mem::take(entries);
-        let outputs = self.machine.apply(&entries)?;
-        self.on_outputs(&entries, outputs, round);
+        round.marks.append(&mut self.passed);
         Ok(())
     }
 

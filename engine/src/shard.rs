@@ -178,7 +178,7 @@ impl<P, R> Shard<P, R> {
         group: GroupId,
         action: impl FnOnce(&mut Replica<P, R>, &mut Turn<P, R>),
     ) {
-        if let Some(replica) = self.groups.get_mut(&group) {
+        if let Some(replica) = self.groups.get_current(group, &mut self.turn) {
             action(replica, &mut self.turn);
         }
     }
@@ -203,6 +203,9 @@ impl<P, R> Shard<P, R> {
         self.turn.out.wants_turn |= self.can_resume_applying();
         self.evict_entries(); // keeps the cache of log entries within its budget
         self.advance_move(); // continues the move of a group to another shard, if there is one
+        if !self.turn.has_ample_budgets() {
+            self.release_postponed(); // their entries count towards the budgets
+        }
         // `advance_move` may have cancelled a move, which puts the group's waiting inputs into the run queue.
         self.run_steps();
         // This turn's effects are already collected, so a replica that is dirty now needs another turn.

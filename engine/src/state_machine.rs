@@ -33,6 +33,8 @@ pub trait StateMachine: Send + Sync + 'static {
     /// The batch includes no-ops and configuration changes, which only advance [`StateMachine::applied`]. The state and the
     /// applied index must change atomically.
     ///
+    /// A payload shares its memory with other entries, so copy one that the state keeps.
+    ///
     /// An entry that results in a [`GroupError`] must change nothing. The later entries of its group in the same call must
     /// also change nothing and return the error. The entries of other groups are still applied.
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Self::Error>;

@@ -142,3 +142,11 @@ fn each_waiting_proposal_gets_the_outcome_of_its_entry() {
         assert_eq!(run(tasks), outcomes, "{case}");
     }
 }
+
+/// A member with data becomes a witness by a snapshot, while its earlier entries still wait.
+#[test]
+fn a_witness_reports_its_index_after_the_entries_before_it() {
+    let tasks = vec![apply(1, 1), ApplyTask::Pass(GROUP, Index(7))];
+    let round = Applier::new(Arc::new(Indexes)).run(tasks).unwrap();
+    assert_eq!(round.marks, [(GROUP, Index(1)), (GROUP, Index(7))]);
+}

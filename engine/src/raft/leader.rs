@@ -98,8 +98,8 @@ pub struct Leader {
     heartbeat_elapsed: u32,
     /// The log's last index when heartbeats were last due.
     last_at_heartbeat: Index,
-    /// The number of consecutive ticks for which heartbeats were skipped, because the peers received appends instead.
-    skipped_heartbeat_ticks: u32,
+    /// The number of consecutive rounds of heartbeats that were skipped, because the peers received appends instead.
+    skipped_heartbeats: u32,
     /// The last index and the size of the unapplied proposals of each block. The total size is limited, so a proposal is added in two steps. `reserve_bytes`
     /// checks and counts its size before it is appended. `assign_reservation` records it here afterwards, when its index is known.
     reservations: SmallQueue<(Index, usize)>,
@@ -184,7 +184,7 @@ impl Group {
             spare: None,
             heartbeat_elapsed: 0,
             last_at_heartbeat: last,
-            skipped_heartbeat_ticks: 0,
+            skipped_heartbeats: 0,
             reservations: SmallQueue::default(),
             reserved_bytes: 0,
             unassigned_bytes: 0,

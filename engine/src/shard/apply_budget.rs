@@ -39,8 +39,8 @@ impl ApplyBudget {
         self.bytes == 0 || self.bytes < self.limit
     }
 
-    pub(super) fn is_half_free(&self) -> bool {
-        self.bytes < self.limit / 2
+    pub(super) fn is_almost_unused(&self) -> bool {
+        self.bytes < self.limit / 8
     }
 
     /// Records that a group now has `bytes` in the apply stage, and whether the group waits for the budget.

@@ -211,7 +211,7 @@ impl<P, R> Shard<P, R> {
                 return;
             };
             turn.leadership_requests.scheduled.pop_first();
-            let replica = groups.get_mut(&group);
+            let replica = groups.get_current(group, turn);
             let Some(replica) =
                 replica.filter(|replica| replica.leadership_request_tick == due_tick)
             else {

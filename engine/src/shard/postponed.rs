@@ -7,15 +7,15 @@
 //! - A follower's acknowledgement of entries that the other replicas have already committed.
 //!
 //! Such an input waits beside the replica's pointer in the shard's table, and the replica receives it at the start of its next visit.
-//! Each visit ends by deciding which of the two may wait. To Raft, they look like a slow state machine and a delayed message.
+//! Each visit ends by deciding which of the two may wait. To Raft, they look like a slow state machine and a reordered message.
 //!
 //! Three rules keep the delay harmless:
 //!
 //! 1. Only a replica that receives ticks postpones anything, so a next visit always comes.
 //! 2. A rare input, such as a status request or the result of a snapshot, first releases the postponed inputs of all replicas. It
 //!    therefore overtakes none of them.
-//! 3. Applied entries count towards the shard's memory budgets until their report arrives. No report waits while half of a budget
-//!    is in use.
+//! 3. Applied entries count towards the shard's memory budgets until their report arrives. Reports therefore wait only while less than
+//!    an eighth of each budget is in use.
 
 use super::Shard;
 use super::replica::Replica;
@@ -27,8 +27,8 @@ use crate::types::{GroupId, Index, NodeId, Term};
 /// The inputs that wait for one replica's next visit.
 #[derive(Debug, Default)]
 pub(super) struct Postponed {
-    /// The newest applied index that the replica has not received, or zero.
-    applied: Index,
+    /// The newest applied index that the replica has not received.
+    pub(super) applied: Option<Index>,
     acknowledgement: Option<Acknowledgement>,
     may_postpone_applied: bool,
     may_postpone_acknowledgement: bool,
@@ -46,18 +46,14 @@ struct Acknowledgement {
 }
 
 impl Postponed {
-    pub(super) fn applied(&self) -> Option<Index> {
-        Some(self.applied).filter(|&index| index > Index::ZERO)
-    }
-
     fn is_empty(&self) -> bool {
-        self.applied().is_none() && self.acknowledgement.is_none()
+        self.applied.is_none() && self.acknowledgement.is_none()
     }
 
-    /// Passes the postponed inputs to their replica, at the start of a visit.
+    /// Passes the postponed inputs to their replica, before it does anything else.
     pub(super) fn deliver<P, R>(&mut self, replica: &mut Replica<P, R>, turn: &mut Turn<P, R>) {
-        if self.applied().is_some() {
-            replica.on_applied(turn, std::mem::take(&mut self.applied));
+        if let Some(index) = self.applied.take() {
+            replica.on_applied(turn, index);
         }
         if let Some(Acknowledgement {
             from,
@@ -107,7 +103,7 @@ impl<P, R> Shard<P, R> {
             let Some(postponed) = self.groups.postponed_mut(group) else {
                 continue;
             };
-            postponed.applied = index;
+            postponed.applied = Some(index);
             if postponed.may_postpone_applied && has_ample_budgets {
                 postponed.list(group, &mut self.postponing);
             } else {

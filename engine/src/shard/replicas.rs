@@ -9,6 +9,7 @@ use rustc_hash::FxHashMap;
 
 use super::postponed::Postponed;
 use super::replica::Replica;
+use super::turn::Turn;
 use crate::prefetch;
 use crate::types::GroupId;
 
@@ -19,7 +20,7 @@ pub(super) struct Replicas<P, R> {
     lookups: Cell<u64>,
 }
 
-/// One entry of the table. It fits into a cache line with its key.
+/// One entry of the table.
 pub(super) struct Slot<P, R> {
     /// The replica is boxed, which keeps the table small for look-ups.
     pub replica: Box<Replica<P, R>>,
@@ -96,6 +97,17 @@ impl<P, R> Replicas<P, R> {
 
     pub(super) fn get_mut(&mut self, group: &GroupId) -> Option<&mut Replica<P, R>> {
         self.slot_mut(*group).map(|slot| &mut *slot.replica)
+    }
+
+    /// Like [`Self::get_mut`], but first passes the replica its postponed inputs.
+    pub(super) fn get_current(
+        &mut self,
+        group: GroupId,
+        turn: &mut Turn<P, R>,
+    ) -> Option<&mut Replica<P, R>> {
+        let Slot { replica, postponed } = self.slot_mut(group)?;
+        postponed.deliver(replica, turn);
+        Some(replica)
     }
 
     pub(super) fn slot_mut(&mut self, group: GroupId) -> Option<&mut Slot<P, R>> {

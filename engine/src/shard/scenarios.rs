@@ -82,7 +82,7 @@ impl<P, R> Shard<P, R> {
     /// The applied index that a replica's core has, or is certain to get with its next tick.
     pub fn reported_applied(&self, group: GroupId) -> Option<Index> {
         let Slot { replica, postponed } = self.groups.slot(group)?;
-        let coming = postponed.applied().filter(|_| replica.receives_ticks());
+        let coming = postponed.applied.filter(|_| replica.receives_ticks());
         Some(coming.unwrap_or(replica.raft.log().applied()))
     }
 

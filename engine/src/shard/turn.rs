@@ -196,10 +196,10 @@ impl<P, R> Turn<P, R> {
         self.config.queue_bytes / self.config.shards as usize
     }
 
-    /// Whether both budgets for unapplied entries are more than half free.
+    /// Whether both budgets for unapplied entries are almost unused.
     pub fn has_ample_budgets(&self) -> bool {
-        self.uncommitted_bytes < self.max_uncommitted_bytes() / 2
-            && self.apply_budget.is_half_free()
+        self.uncommitted_bytes < self.max_uncommitted_bytes() / 8
+            && self.apply_budget.is_almost_unused()
     }
 
     /// Returns the log's capacity for new entries of this group. The result can differ from `log_space`, because some

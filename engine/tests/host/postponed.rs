@@ -1,4 +1,4 @@
-//! The inputs that wait for a replica's next visit. No tick passes in these tests, so nothing may depend on one.
+//! The inputs that wait for a replica's next visit. Nothing that a client needs may wait for a tick.
 
 use bytes::Bytes;
 use multiraft_engine::config::Config;
@@ -119,4 +119,42 @@ fn applied_entries_do_not_use_up_the_budgets_of_other_groups() {
             assert_eq!(nodes[0].applied[&group], before.next(), "group {group}");
         }
     }
+}
+
+#[test]
+fn postponed_entries_leave_a_budget_that_fills_later() {
+    let groups = [GroupId(2), GroupId(4), GroupId(6)];
+    let mut nodes = pair(&groups, |config| config.queue_bytes = 16 << 10);
+    let proposal = |group, bytes| ShardInput::Propose(group, Bytes::from(vec![7; bytes]), 0);
+    nodes[0].inbox.push(proposal(groups[0], 1 << 10));
+    talk(&mut nodes);
+    // With the applied entry, this one would fill the budget.
+    nodes[0].inbox.push(proposal(groups[1], 15 << 10));
+    nodes[0].settle();
+    let before = nodes[0].applied[&groups[2]];
+    nodes[0].inbox.push(proposal(groups[2], 1));
+    talk(&mut nodes);
+    assert_eq!(nodes[0].applied[&groups[2]], before.next());
+}
+
+#[test]
+fn a_preferred_leader_asks_for_its_leadership_right_after_a_large_batch() {
+    let mut nodes = pair(&[GROUP], |config| config.lead_again_ticks = 5);
+    nodes[0].inbox.push(ShardInput::GiveWay);
+    nodes[0]
+        .inbox
+        .push(ShardInput::TransferLeadership(GROUP, id(2)));
+    pass(&mut nodes, 3);
+    assert_eq!(nodes[0].status()[0].leader, Some(id(2)));
+    nodes[0].inbox.push(ShardInput::LeadAgain);
+    for _ in 0..30 {
+        // The second batch brings the commit of the first.
+        for _ in 0..2 {
+            let batch = (0..1100).map(|request| ShardInput::Propose(GROUP, COMMAND, request));
+            nodes[1].inbox.extend(batch);
+            talk(&mut nodes);
+        }
+        pass(&mut nodes, 1);
+    }
+    assert_eq!(nodes[0].status()[0].leader, Some(id(1)));
 }

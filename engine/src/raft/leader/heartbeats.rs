@@ -73,18 +73,18 @@ impl Leader {
     pub(super) fn try_skip_heartbeats(&mut self, last: Index, limits: &Limits) -> bool {
         let previous_last = std::mem::replace(&mut self.last_at_heartbeat, last);
         // The count restarts from zero unless these heartbeats are skipped too.
-        let skipped_ticks =
-            std::mem::take(&mut self.skipped_heartbeat_ticks) + limits.heartbeat_ticks;
+        let skipped = std::mem::take(&mut self.skipped_heartbeats) + 1;
         let was_sent_whole_log = |peer: &Progress| peer.next > last && !peer.is_paused();
         let do_appends_arrive = self.peers.values().all(|peer| peer.matched > previous_last);
-        let max_skipped_ticks = limits.election_ticks / 4 * if do_appends_arrive { 4 } else { 1 };
+        let short_pause = limits.election_ticks / 4 / limits.heartbeat_ticks.max(1);
+        let max_skipped = short_pause * if do_appends_arrive { 4 } else { 1 };
         let is_skipped = previous_last < last
-            && skipped_ticks <= max_skipped_ticks
+            && skipped <= max_skipped
             && limits.reads == ReadMode::Index
             && !self.reads.has_open_round()
             && self.peers.values().all(was_sent_whole_log);
         if is_skipped {
-            self.skipped_heartbeat_ticks = skipped_ticks;
+            self.skipped_heartbeats = skipped;
         }
         is_skipped
     }
