@@ -105,7 +105,9 @@ test_ignored() {
 report() {
     wait
     cat "$logs"/background.*
-    sed -n '/^failures:/,/^test result/p' "$logs/output"
+    sed -n '/^failures:/,/^test result/p' "$logs/output" | tee "$logs/failures"
+    # The nodes' logs follow a test's panic, and can push it out of sight.
+    grep -a -A 8 ' panicked at ' "$logs/failures" || true
     cat "$logs/summary"
     ! grep -q ^FAILED "$logs/summary"
 }
