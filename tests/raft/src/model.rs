@@ -190,8 +190,8 @@ impl World {
             Act::Change(changes) => return Ok(self.change(node, changes)),
             Act::Leave => self.leave(node),
             Act::GiveUp => return Ok(self.give_up(node)),
-            Act::Discard => return Ok(self.discard(node)),
-            Act::Export => return Ok(self.export(node)),
+            Act::Discard => return self.discard(node),
+            Act::Export => return self.export(node),
             Act::Recover => return self.recover(node),
             Act::Compact(kept) => return self.compact(node, kept),
             Act::Shorten(kept) => {

@@ -97,34 +97,36 @@ impl World {
     }
 
     /// The replica goes as soon as its removal is committed. The other voters may still need its vote to learn that.
-    pub(super) fn discard(&mut self, node: Node) -> bool {
+    pub(super) fn discard(&mut self, node: Node) -> Verdict<bool> {
         if !self.judge.is_former_member(node) || self.replicas[node].is_stalled() {
-            return false;
+            return Ok(false);
         }
         self.count_loss(node);
         self.judge.tally.count(Situation::Discarded);
         let group = self.setup.group();
-        let process = self.process(node);
-        process.is_discarding = true;
-        process.shard().discard(group);
-        true
+        self.process(node).is_discarding = true;
+        self.watched(|it| it.process(node).shard().discard(group))?;
+        Ok(true)
     }
 
     /// A control plane exports a replica that has applied its whole log, and deletes it.
-    pub(super) fn export(&mut self, node: Node) -> bool {
+    pub(super) fn export(&mut self, node: Node) -> Verdict<bool> {
         let group = self.setup.group();
         let process = self.process(node);
         let is_outcast = process.supervision.is_outcast(group);
         let waits = is_outcast || !process.supervision.pending_exports().is_empty();
         if !waits || process.is_stalled || process.is_fenced || !process.is_idle() {
-            return false;
+            return Ok(false);
         }
         process.is_discarding = true;
-        if is_outcast {
-            process.shard().discard(group);
-        } else {
-            process.shard().discard_exported(group);
-        }
-        true
+        self.watched(|it| {
+            let shard = it.process(node).shard();
+            if is_outcast {
+                shard.discard(group);
+            } else {
+                shard.discard_exported(group);
+            }
+        })?;
+        Ok(true)
     }
 }
