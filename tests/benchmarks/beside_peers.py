@@ -7,6 +7,7 @@ The tables show medians. Build with `cargo build --release` and `tests/benchmark
 
 import argparse
 import json
+import math
 import os
 import re
 import shlex
@@ -23,8 +24,9 @@ from update import ROOT, plot, readable, table
 
 BEGIN, END = "<!-- begin peers -->", "<!-- end peers -->"
 OURS, RAFT_RS, DRAGONBOAT = SYSTEMS = ("multiraft", "raft-rs", "dragonboat")
-# Dragonboat needs minutes to start 30,000 replicas.
-LIMIT_SECONDS = {OURS: 300, RAFT_RS: 300, DRAGONBOAT: 1500}
+LIMIT_SECONDS = 300
+# With 10,000 groups, dragonboat has not begun its load after four minutes on two cores.
+MAX_DRAGONBOAT_GROUPS = 1000
 # Go's collector works harder near this limit. The two Rust programs ignore the variable.
 ENVIRONMENT = {"GOMEMLIMIT": "8GiB"}
 # The default queues take about 1 MB for each replica. Only the send queues, which all groups share, grow.
@@ -77,10 +79,11 @@ def dragonboat_flags(load: Load) -> list[str]:
 def runs(load: Load) -> list[Run]:
     """The runs of one round, in their order."""
     flags = [*(f"--{name}={value}" for name, value in load._asdict().items()), "--warmup=2", "--seconds=3"]
+    dragonboat = Run(DRAGONBOAT, ("replicate", *flags, *dragonboat_flags(load)))
     return [
         Run(OURS, ("bench", "replicate", "--json", *flags)),
         *(Run(RAFT_RS, (*flags, f"--workers={workers}", "--heartbeat-ms=1000")) for workers in (1, 2)),
-        Run(DRAGONBOAT, ("replicate", *flags, *dragonboat_flags(load))),
+        *([dragonboat] if load.groups <= MAX_DRAGONBOAT_GROUPS else []),
     ]
 
 
@@ -101,7 +104,7 @@ def execute(options: argparse.Namespace, run: Run) -> Any:
     with tempfile.TemporaryDirectory(prefix="multiraft-bench-", dir=options.dir) as directory:
         command = [str(programs(options)[run.system]), *run.arguments, f"--dir={directory}"]
         failed = f"A run failed, and the page is unchanged: {shlex.join(command)}\n"
-        limit, environment = LIMIT_SECONDS[run.system], os.environ | ENVIRONMENT
+        limit, environment = LIMIT_SECONDS, os.environ | ENVIRONMENT
         try:
             done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=limit, env=environment)
         except (OSError, subprocess.TimeoutExpired) as error:
@@ -151,9 +154,9 @@ def measure(options: argparse.Namespace, journal: TextIO) -> Reports:
 
 
 def best(reports: Reports, load: Load, system: str) -> Figures:
-    """The medians of the system's setting that has the highest median rate."""
+    """The medians of the system's setting that has the highest median rate, or NaN if the system has no run."""
     medians = [Figures(*map(statistics.median, zip(*reports[run]))) for run in runs(load) if run.system == system]
-    return max(medians, key=lambda median: median.rate)
+    return max(medians, key=lambda median: median.rate, default=Figures(math.nan, math.nan, math.nan))
 
 
 def render(reports: Reports) -> tuple[str, str]:
@@ -161,7 +164,7 @@ def render(reports: Reports) -> tuple[str, str]:
     rates, costs = [], []
     for load in LOADS:
         ours, *peers = everyone = [best(reports, load, system) for system in SYSTEMS]
-        beside = [cell for peer in peers for cell in (readable(peer.rate), f"{ours.rate / peer.rate:.2f}")]
+        beside = [cell for peer in peers for cell in (readable(peer.rate), readable(ours.rate / peer.rate))]
         rates.append([title(load), readable(ours.rate), *beside])
         costs.append(
             [title(load), *(readable(it.cpu_us) for it in everyone), *(readable(it.p99_ms) for it in everyone)]

@@ -32,8 +32,10 @@ thread_local! {
 pub fn take() -> Vec<Block> {
     POOL.with_borrow_mut(|pool| {
         // Most kept lists have left the CPU cache by the time that they are needed again.
-        if let Some(later) = pool.lists.iter_mut().nth_back(PREFETCH_DISTANCE) {
-            prefetch::value(&later.spare_capacity_mut()[0]);
+        if let Some(later) = pool.lists.iter_mut().nth_back(PREFETCH_DISTANCE)
+            && let [first_place, ..] = later.spare_capacity_mut()
+        {
+            prefetch::value(first_place);
         }
         pool.lists.pop().unwrap_or_else(|| {
             pool.limit = MAX_LISTS.min(pool.limit + 1);

@@ -44,11 +44,11 @@ pub struct Candidate {
 
 impl Candidate {
     /// Creates the candidate of a quorum recovery ([`super::extensions::recovery`]).
-    pub(super) fn for_recovery(survivors: BTreeSet<NodeId>) -> Box<Self> {
-        Box::new(Self {
+    pub(super) fn for_recovery(survivors: BTreeSet<NodeId>) -> Self {
+        Self {
             survivors: Some(survivors),
             ..Self::default()
-        })
+        }
     }
 }
 

@@ -32,7 +32,7 @@ impl Group {
         tracing::warn!(group = %self.id, ?survivors, "starting the quorum recovery that an operator has requested");
         let mut candidate = Candidate::for_recovery(survivors);
         candidate.is_own_vote_queued = true; // This replica's pre-vote is counted below, instead of after a disk write.
-        self.role = Role::PreCandidate(candidate);
+        self.role = Role::PreCandidate(Box::new(candidate));
         self.reset_election_timer();
         self.request_survivor_votes();
         self.count_survivor_vote(self.node, /* granted */ true);
@@ -86,7 +86,7 @@ impl Group {
     fn enter_recovery_term(&mut self, survivors: BTreeSet<NodeId>) {
         self.hard_state.term = self.recovery_term();
         self.hard_state.vote = Some(self.node);
-        self.role = Role::Candidate(Candidate::for_recovery(survivors));
+        self.role = Role::Candidate(Box::new(Candidate::for_recovery(survivors)));
         self.set_leader(None);
         self.reset_election_timer();
         self.request_survivor_votes();
