@@ -72,6 +72,7 @@ impl FrameWriter {
         let mut items = std::mem::take(&mut self.items);
         if items.is_empty() {
             self.builder = FrameBuilder::default(); // an idle connection keeps no buffers
+            lists::release_if_idle();
             return self.finish_frame();
         }
         for item in items.drain(..) {

@@ -21,6 +21,8 @@ struct Pool {
     lists: Vec<Vec<Block>>,
     /// The number of lists to keep. It grows whenever the thread lacks one, so a thread that takes no lists keeps none.
     limit: usize,
+    /// Whether the thread has taken a list since the last call of [`release_if_idle`].
+    is_in_use: bool,
 }
 
 thread_local! {
@@ -31,6 +33,7 @@ thread_local! {
 #[inline]
 pub fn take() -> Vec<Block> {
     POOL.with_borrow_mut(|pool| {
+        pool.is_in_use = true;
         // Most kept lists have left the CPU cache by the time that they are needed again.
         if let Some(later) = pool.lists.iter_mut().nth_back(PREFETCH_DISTANCE)
             && let [first_place, ..] = later.spare_capacity_mut()
@@ -55,6 +58,15 @@ pub fn recycle(mut list: Vec<Block>) {
             }
         });
     }
+}
+
+/// Frees this thread's lists, unless it has taken one since the last call.
+pub fn release_if_idle() {
+    POOL.with_borrow_mut(|pool| {
+        if !std::mem::take(&mut pool.is_in_use) {
+            *pool = Pool::default();
+        }
+    });
 }
 
 /// Appends a block to a list, which takes its memory from the pool if it has none yet.
@@ -90,12 +102,16 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_keeps_no_more_lists_than_it_has_needed() {
+    fn a_thread_keeps_no_more_lists_than_it_has_needed_recently() {
         POOL.take();
         recycle(Vec::with_capacity(1));
         assert_eq!(kept_lists(), 0);
         let burst: Vec<_> = (0..2 * MAX_LISTS).map(|_| take()).collect();
         burst.into_iter().for_each(recycle);
         assert_eq!(kept_lists(), MAX_LISTS);
+        release_if_idle();
+        assert_eq!(kept_lists(), MAX_LISTS);
+        release_if_idle();
+        assert_eq!(kept_lists(), 0);
     }
 }

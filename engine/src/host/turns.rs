@@ -21,6 +21,7 @@ use super::threads::Thread;
 use super::timeline::Timelines;
 use super::wake_ups::WakeUps;
 use super::{Inner, Proposal, Read, TickTask, to_shard_time};
+use crate::block::lists;
 use crate::mailbox::IDLE_ITEMS;
 use crate::raft::message::Envelope;
 use crate::shard::{Shard, ShardInput};
@@ -192,6 +193,7 @@ impl<M: StateMachine> Inner<M> {
             .store(false, Ordering::Relaxed);
         running.timelines.prune();
         running.inputs.shrink_to(IDLE_ITEMS);
+        lists::release_if_idle();
         // A mailbox accepts some items without waking its thread. `run_maintenance` wakes the thread for them, and frees unused memory.
         self.mailboxes[shard_id].run_maintenance();
         self.apply_stages[shard_id].mailbox.run_maintenance();

@@ -75,17 +75,20 @@ impl<P, R> Shard<P, R> {
         let mut in_flight = std::mem::take(&mut self.in_flight);
         // A large turn allocates its outputs at once, because each growth would copy them.
         let visits = self.queue.max_visits();
-        if visits >= LARGE_TURN_VISITS {
+        let is_large = visits >= LARGE_TURN_VISITS;
+        if is_large {
             writes.all.reserve(visits);
             batch.messages.reserve(visits);
             self.turn.out.send.reserve(2 * visits);
             self.turn.out.apply.reserve(visits);
         }
         self.run_queue(|replica, turn| {
-            prefetch::next_pushes(&writes.all);
-            prefetch::next_pushes(&batch.messages);
-            prefetch::next_pushes(&turn.out.send);
-            prefetch::next_pushes(&turn.out.apply);
+            if is_large {
+                prefetch::next_pushes(&writes.all);
+                prefetch::next_pushes(&batch.messages);
+                prefetch::next_pushes(&turn.out.send);
+                prefetch::next_pushes(&turn.out.apply);
+            }
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut writes);
                 // A replica normally finds out at its next input that its write is durable. If work waits for the write, this call
