@@ -153,10 +153,10 @@ impl Judge {
         };
         let log = core.log();
         let has_state = !(log.has_pending_snapshot() || log.is_halted() || contents.is_damaged);
-        let process = replica.process.as_ref();
-        let reported = process
-            .and_then(|it| it.reported_applied())
-            .unwrap_or_default();
+        let reported = match &replica.process {
+            Some(process) => process.reported_applied().unwrap_or_default(),
+            None => Index::default(),
+        };
         if has_state && !replica.disk.description.is_witness && reported != applied {
             return Rule::Storage.broken(format!(
                 "n{node} takes entry {reported} for applied, but its state ends with entry {applied}"
