@@ -46,9 +46,11 @@ const FLAG_CONF_CHANGE: u32 = 2;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum EntryKind {
-    /// A command of the state machine.
+    /// A command of the state machine. A leader of release 0.4.0 or earlier also logs an empty one in place of a refused
+    /// configuration change.
     Normal = 0,
-    /// The empty entry that a new leader appends to commit the entries of earlier terms (Raft §5.4.2, §8).
+    /// An empty entry. A new leader appends one to commit the entries of earlier terms (Raft §5.4.2, §8). A leader also appends one
+    /// in place of a configuration change that it refuses.
     Noop = 1,
     /// A configuration change (Raft §6).
     ConfChange = 2,

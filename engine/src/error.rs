@@ -12,6 +12,27 @@ use crate::snapshot::SnapshotError;
 use crate::traits::LogError;
 use crate::types::GroupId;
 
+/// Why a node has stopped serving. It serves again only after a restart.
+#[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeFailure {
+    /// A write or a sync of the log has failed.
+    #[error(transparent)]
+    Log(LogError),
+    /// The state machine has returned an error with this message. The node's shutdown returns the error itself.
+    #[error("the state machine has failed: {0}")]
+    Machine(String),
+    /// A thread has panicked: in the state machine, in a receiver of events, or in the engine.
+    #[error("the thread {thread} has panicked: {message}")]
+    #[non_exhaustive]
+    Panic {
+        /// The thread's name.
+        thread: String,
+        /// The panic's message.
+        message: String,
+    },
+}
+
 /// Why a proposal returned no output.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
@@ -77,6 +98,11 @@ pub enum ChangeMembershipError {
          who would vote then are reachable and up to date"
     )]
     Refused,
+    /// The change cannot be logged, and was not proposed.
+    #[error(
+        "the change has too many steps, or an invalid host name, incarnation or expected index"
+    )]
+    Malformed,
     /// The change may or may not take effect. Check the group's membership.
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
@@ -134,6 +160,13 @@ pub enum BootstrapError {
     /// An earlier replica of the group is still being deleted. Retry later.
     #[error("what is left of group {0} here is being deleted: try again")]
     Leaving(GroupId),
+    /// The state machine has a state of this group, but the log does not have the group. A new log would be applied on top of that
+    /// state. If the group runs on other nodes, join it, which replaces the state. Otherwise delete the state, or restore the log.
+    #[error(
+        "the state machine has a state of group {0}, but the log lacks that group: join the group if it runs on other \
+         nodes, or delete that state"
+    )]
+    HasState(GroupId),
     /// The log's disk is full.
     #[error("the log's disk is full")]
     DiskFull,

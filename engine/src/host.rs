@@ -14,10 +14,12 @@
 
 mod addresses;
 mod admin;
+mod applied;
 mod applying;
 mod backup;
 mod balance;
 mod effects;
+mod failure;
 mod leadership;
 mod lifecycle;
 mod members;
@@ -33,6 +35,7 @@ mod timeline;
 mod timer;
 mod turns;
 mod wake_ups;
+mod watchdog;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,8 +48,12 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use self::addresses::AddressBook;
+use self::applied::AppliedIndexes;
 use self::applying::ApplyStage;
 use self::balance::BusyTime;
+use self::failure::FailureState;
+#[doc(hidden)]
+pub use self::failure::panic_message;
 pub use self::leadership::HandedOver;
 pub use self::requests::Pending;
 use self::shard_map::ShardMap;
@@ -64,7 +71,7 @@ use crate::shard::{Fetch, PeerBudget, ShardInput, Supervision};
 use crate::snapshot::SnapshotStore;
 use crate::state_machine::StateMachine;
 use crate::task_queue::TaskQueue;
-use crate::traits::{ConnectionKind, ConnectionState, Log, LogError, PeerAddress, Transport};
+use crate::traits::{ConnectionKind, ConnectionState, Log, PeerAddress, Transport};
 use crate::types::{GroupId, Index, Moment, NodeId};
 
 /// The client that waits for a proposal's result. The result is dropped if the client has gone.
@@ -153,6 +160,8 @@ struct Inner<M: StateMachine> {
     tick_tasks: Vec<Mutex<Vec<TickTask>>>,
     /// The queue of committed entries of each shard, and the state for applying them.
     apply_stages: Vec<ApplyStage<M>>,
+    /// Notifies the callers that wait for an applied index.
+    applied_indexes: AppliedIndexes,
     snapshot_queues: SnapshotQueues,
     /// Pending reads of log entries that the shards do not have in memory.
     fetches: TaskQueue<Fetch>,
@@ -177,6 +186,7 @@ struct Inner<M: StateMachine> {
     stalled_shards: AtomicU32,
     /// When a log write was last observed to be slow.
     last_slow_write_at: Mutex<Option<std::time::Instant>>,
+    failure: FailureState<M::Error>,
     /// Whether [`Host::shut_down`] has been called.
     stopping: AtomicBool,
 }
@@ -252,11 +262,5 @@ impl<M: StateMachine> Inner<M> {
                 tracing::debug!("an input for all shards was dropped: the host is stopping");
             }
         }
-    }
-
-    /// Handles a fatal error of the log or the state machine by *fencing* the node: it serves nothing until it is restarted.
-    fn on_fatal_error(&self, error: &LogError) {
-        self.metrics.fenced.set(1);
-        self.broadcast(|| ShardInput::Fence(error.clone()));
     }
 }

@@ -45,6 +45,8 @@ pub mod leading;
 pub mod mailbox;
 pub mod metrics;
 #[doc(hidden)]
+pub mod outage;
+#[doc(hidden)]
 pub mod prefetch;
 pub mod raft;
 pub mod shard;

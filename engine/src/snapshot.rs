@@ -16,6 +16,7 @@
 //! This file has the interfaces of the state machine and the store. The module `task` runs the snapshot work that may take long, and
 //! `restoring` restores a state from a file.
 
+mod cancellable;
 mod restoring;
 mod task;
 
@@ -35,11 +36,13 @@ pub trait SnapshotView: Send {
     /// Writes the whole state. Called once, on a thread that may block.
     ///
     /// # Errors
-    /// Fails if `out` fails, or if the state cannot be read.
+    /// Must fail if `out` fails, or if the state cannot be read. The engine tries again later.
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()>;
 }
 
 /// The writer of a snapshot. A state machine writes its main state first, and then any additional named files.
+///
+/// Writes fail once the node stops, so that the shutdown does not wait for the whole snapshot.
 pub trait SnapshotOut: io::Write {
     /// Starts an additional file, to which all following writes go. `name` has at most 255 bytes. Only the state machine
     /// interprets it, and it is never used as a path.
@@ -51,6 +54,8 @@ pub trait SnapshotOut: io::Write {
 
 /// The reader of a snapshot: the main state first, and then the additional files. It returns only bytes whose checksum is
 /// correct, and reports corruption as [`io::ErrorKind::InvalidData`].
+///
+/// Reads fail once the node stops. The next start restores the snapshot again.
 pub trait SnapshotIn: io::Read {
     /// Advances to the next additional file and returns its name, or `None` after the last one. Reads then return that file's
     /// bytes. Unread bytes of the previous part are verified and skipped.

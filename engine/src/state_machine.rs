@@ -14,10 +14,63 @@ use crate::leading::Leading;
 use crate::snapshot::{SnapshotIn, SnapshotView};
 use crate::types::{GroupId, Index, Term};
 
-/// The replicated state of all groups of a node. It must be deterministic: the same entries produce the same state and outputs.
+/// The replicated state of all groups of a node.
 ///
-/// The Raft log provides durability. A state machine may lose its most recent entries in a crash, provided that
-/// [`StateMachine::applied`] matches the state that survives. The engine then applies the missing entries again.
+/// The test kit of the crate `multiraft` checks the rules below, except those that it names in its own documentation.
+///
+/// # Entries
+///
+/// - The state machine must be deterministic: the same entries produce the same state and the same outputs. Neither may depend on the
+///   sizes of batches, or on another group.
+/// - A group's entries arrive in order, and each arrives once. The first follows the group's [applied index](Self::applied).
+/// - Each entry must advance the applied index, whatever its [kind](crate::block::EntryKind). Only a `Normal` entry is a command.
+///   The payload of any other must not be executed.
+/// - A command can be empty. A client may propose one, and a leader of release 0.4.0 or earlier logs one when it refuses a membership
+///   change. An empty command must not fail.
+/// - Any number is a group id, including 0. A group has no call that creates it: it starts empty, with the applied index zero.
+/// - A witness has no state, so its groups' entries do not arrive.
+///
+/// # Threads
+///
+/// The engine calls the state machine from several threads at once. Any two calls may overlap, with one exception: the calls of
+/// `apply`, `snapshot`, `restore` and `remove` *for one group* follow each other. A `flush` can thus run during an `apply`, during a
+/// `restore`, and during another `flush`.
+///
+/// | Call | Thread | A slow call delays |
+/// |---|---|---|
+/// | `apply`, `snapshot` | The apply thread of the group's *shard*, or the shard's own thread with [`applies_inline`](Self::applies_inline) | All groups of that shard |
+/// | `restore`, `remove`, `flush`, `flush_group`, `prepare_snapshot`, a view's `write_to` | A [snapshot thread](crate::config::Config::snapshot_threads) | The snapshots and flushes of other groups |
+/// | `on_time` | The timer thread | Its next call |
+/// | `applied` | Any of these, or a blocking thread of the runtime | That thread's work |
+///
+/// The start of a node also calls `applied`, `restore` and `remove`, and its shutdown calls `flush_before_stop`.
+///
+/// A shard is one of the engine's event loops. A node has [one for each core](crate::config::Config::shards), and moves groups between
+/// them. Any two groups may therefore share a thread.
+///
+/// # Durability
+///
+/// The Raft log provides durability, so `apply` need not sync. A crash may lose a group's most recent entries, and the engine then
+/// applies them again.
+///
+/// - A group's state and its applied index must change atomically. After any crash, the index must match the state that survives. A
+///   concurrent `flush` must never store a part of an entry.
+/// - With [`keeps_state`](Self::keeps_state), the results of `flush`, `flush_group` and `restore` must be durable when the call returns.
+/// - A state that `remove` has deleted must not come back after a crash.
+///
+/// # Errors and panics
+///
+/// | Outcome of a call | Effect |
+/// |---|---|
+/// | An output that rejects the command | None. This is the only right response to a bad command, because each replica would fail on it. |
+/// | [`GroupError::Damaged`] | The group's replica on this node halts, and rebuilds its state from its own snapshot or from a peer. Further attempts back off. |
+/// | [`GroupError::NewerVersion`] | That replica halts until its node restarts. |
+/// | [`Self::Error`], or a panic | The whole node stops serving until it is restarted. The process keeps running. |
+/// | An `apply` that does not return | The groups of its shard apply nothing. A `Node` transfers its leaderships after five election timeouts. |
+///
+/// After an error of the whole state machine or a panic, the engine starts no further call, and does not flush at the shutdown. A call that
+/// has already begun on another thread continues. It must not store the failed call's partial changes, so use a transaction, or a lock
+/// that a panic poisons.
 pub trait StateMachine: Send + Sync + 'static {
     /// The result of one entry, for the client that proposed it.
     type Output: Send + 'static;
@@ -30,13 +83,13 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Applies a batch of committed entries, and returns one result for each. A batch can contain many groups, and the indexes
     /// within each group are consecutive.
     ///
-    /// The batch includes no-ops and configuration changes, which only advance [`StateMachine::applied`]. The state and the
-    /// applied index must change atomically.
+    /// The batch includes no-ops and configuration changes, which only advance [`StateMachine::applied`]. Their outputs are discarded.
     ///
     /// A payload shares its memory with other entries, so copy one that the state keeps.
     ///
     /// An entry that results in a [`GroupError`] must change nothing. The later entries of its group in the same call must
-    /// also change nothing and return the error. The entries of other groups are still applied.
+    /// also change nothing and return the error. The entries of other groups are still applied. A wrong number of results, or a
+    /// success after such an error, stops the node like a panic.
     fn apply(&self, entries: &[(GroupId, Entry)]) -> Result<Outputs<Self::Output>, Self::Error>;
 
     /// Makes everything applied so far durable.
@@ -54,7 +107,7 @@ pub trait StateMachine: Send + Sync + 'static {
         self.flush()
     }
 
-    /// Whether flushed state survives a crash.
+    /// Whether flushed state survives a crash. The result must never change.
     ///
     /// If true, the engine compacts the log after a flush, and writes a snapshot only when a peer or an operator needs one. The
     /// exception is a group's only voter with data, which also keeps a snapshot to recover from corruption.
@@ -124,17 +177,22 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Returns a view of a group's current state, which another thread writes while later entries are applied.
     ///
-    /// This is called between two calls of [`StateMachine::apply`], so it must be fast. If the view finds corruption while it is
-    /// written, it must fail with [`std::io::ErrorKind::InvalidData`].
+    /// The view must keep the state of this moment, whatever `apply` or `restore` does to the group afterwards. It need not include the
+    /// applied index, which the engine stores beside it.
+    ///
+    /// This is called between two calls of [`StateMachine::apply`] for this group, so it must be fast. Other groups may be applied
+    /// meanwhile. If the view finds corruption while it is written, it must fail with [`std::io::ErrorKind::InvalidData`].
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<Self::Error>>;
 
-    /// Replaces a group's state, which may be corrupt, with a snapshot whose last entry has this `index` and `term`. The new
-    /// state must be durable when the call returns.
+    /// Replaces a group's state with a snapshot whose last entry has this `index` and `term`. The old state may be missing, corrupt, or
+    /// newer than the snapshot. With [`StateMachine::keeps_state`], the new state must be durable when the call returns.
     ///
     /// No entry of this group is applied during the call, but entries of other groups may be. After a crash during the call,
     /// [`StateMachine::applied`] must return its previous value, zero or `index`, and the state must match that value.
     ///
-    /// If reading `from` fails, the call must fail, and leave the group either empty or in its previous state.
+    /// If reading `from` fails, the call must return that error as [`RestoreError::Snapshot`], and leave the group either empty or in its
+    /// previous state. The same variant rejects a snapshot that does not decode. If its file is intact, the replica then halts as after
+    /// [`GroupError::Damaged`].
     fn restore(
         &self,
         group: GroupId,
@@ -151,7 +209,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Returns commands for the engine to propose, such as lease expiries or deferred work. Called about twice a second. `leading`
-    /// holds the groups that this node leads.
+    /// holds the groups that this node leads. A command is proposed once the engine has confirmed that its group has a quorum.
     ///
     /// The outputs of these commands are discarded. A command may be lost, or may be logged after this node has lost the
     /// leadership, and must be harmless in both cases.
@@ -161,7 +219,7 @@ pub trait StateMachine: Send + Sync + 'static {
     }
 
     /// Deletes a group's whole state, even if it is corrupt. The deletion must be durable when the call returns. No entry of the
-    /// group is applied during the call.
+    /// group is applied during the call. The group may be unknown, which is no error.
     fn remove(&self, group: GroupId) -> Result<(), StateError<Self::Error>>;
 }
 

@@ -105,7 +105,10 @@ pub enum LogError {
     Damaged { group: GroupId, index: Index },
     /// The log has failed permanently ("is fenced"), because a failed sync may have dropped dirty pages. Repair the disk, and
     /// restart the node.
-    #[error("the log is fenced after a failed write or sync: {0}")]
+    ///
+    /// A host also refuses requests with this variant after another [failure](crate::error::NodeFailure). The I/O error then wraps
+    /// that failure.
+    #[error("{reason}: {0}", reason = crate::compat::fence::reason(.0))]
     Fenced(Arc<std::io::Error>),
     /// Reading failed.
     #[error("reading the log failed: {0}")]

@@ -65,7 +65,7 @@ impl Moment {
     }
 }
 
-/// The id of a Raft group. Zero is invalid, and is rejected in external input.
+/// The id of a Raft group. Any number is valid in the engine. The storage node's API reserves zero for "no group".
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u32);
 

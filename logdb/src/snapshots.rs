@@ -277,10 +277,7 @@ impl SnapshotStore for SnapshotDir {
         snapshot: &Snapshot,
         view: &mut dyn SnapshotView,
     ) -> Result<(), SnapshotError> {
-        assert!(
-            group.0 != 0 && Index::ZERO < snapshot.index,
-            "a snapshot is of a group, and covers an entry"
-        );
+        assert!(Index::ZERO < snapshot.index, "a snapshot covers an entry");
         let header = Header {
             group,
             snapshot: snapshot.clone(),

@@ -12,9 +12,11 @@
 //! | [`notes`] | Optional fields of a membership | *Notes*: extra records in the member list, which earlier releases skip |
 //! | [`history`] | The summary of a log, which peers compare to detect diverged logs | A note |
 //! | [`withdrawal`] | The reason why a replica has stopped serving although its data is intact | A fixed text in a `GroupError` |
+//! | [`fence`] | The failure of a whole node | An error of the log |
 //! | [`names`] | Functions that were renamed internally | Public wrappers with the released names |
 //! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Re-exports directly below [`crate::raft`] |
 
+pub(crate) mod fence;
 pub(crate) mod history;
 pub(crate) mod messages;
 pub(crate) mod names;

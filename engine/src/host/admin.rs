@@ -24,6 +24,9 @@ impl<M: StateMachine> Host<M> {
         group: GroupId,
         change: ConfChange,
     ) -> Result<Membership, ChangeMembershipError> {
+        if !change.is_well_formed() {
+            return Err(ChangeMembershipError::Malformed);
+        }
         let input = |reply| ShardInput::ChangeMembership(group, change, reply);
         let response = self.inner.call_shard(group, input).await;
         response.unwrap_or(Err(ChangeMembershipError::Stopped))

@@ -24,7 +24,6 @@ use crate::apply::{Applied, Applier};
 use crate::mailbox::Mailbox;
 use crate::shard::{ApplyTask, ShardInput};
 use crate::state_machine::StateMachine;
-use crate::traits::LogError;
 
 /// For a state machine that never blocks, the expected duration of an inline round is at most a tick divided by this number.
 const INLINE_TICK_DIVISOR: u32 = 10;
@@ -189,7 +188,10 @@ impl<M: StateMachine> Inner<M> {
         let stage = &self.apply_stages[shard_id];
         let begin = Instant::now();
         *stage.round_start.lock() = Some(begin);
-        let round = stage.applier.lock().as_mut().map(run);
+        let mut applier = stage.applier.lock();
+        let may_run = !self.failure.is_state_in_doubt();
+        let round = applier.as_mut().filter(|_| may_run).map(run);
+        drop(applier);
         *stage.round_start.lock() = None;
         let is_running = match round {
             Some(Ok(round)) => {
@@ -208,12 +210,10 @@ impl<M: StateMachine> Inner<M> {
                 self.report_round(shard_id, round)
             }
             Some(Err(error)) => {
-                tracing::error!(%error, "the state machine failed: this node stops serving");
-                // Clients get the same error as after a failure of the log: `Fenced`, which means that the node needs a restart.
-                self.on_fatal_error(&LogError::Fenced(Arc::new(std::io::Error::other(error))));
+                self.on_machine_failure(error);
                 false
             }
-            None => false, // the stage has already stopped
+            None => false, // the stage has already stopped, or the node has failed
         };
         if !is_running {
             stage.abandon();
@@ -229,6 +229,7 @@ impl<M: StateMachine> Inner<M> {
     fn report_round(&self, shard_id: usize, round: Applied<Proposal<M>, M::Output>) -> bool {
         self.metrics.applied.inc_by(round.entries as u64);
         let applied_indexes = round.marks;
+        let watched_indexes = self.applied_indexes.select_watched(&applied_indexes);
         let applied = (!applied_indexes.is_empty()).then_some(ShardInput::Applied(applied_indexes));
         // A halted group is one whose entries the state machine cannot apply.
         let halted = (!round.halted.is_empty()).then_some(ShardInput::Halted(round.halted));
@@ -238,6 +239,7 @@ impl<M: StateMachine> Inner<M> {
             detached.map(|(group, apply_state)| ShardInput::Detached(group, apply_state));
         let is_shard_running =
             self.mailboxes[shard_id].extend(applied.into_iter().chain(halted).chain(detached));
+        self.applied_indexes.publish(&watched_indexes);
         let completions = round.completions.into_iter();
         self.send_responses(
             completions

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use super::{Host, Inner};
 use crate::error::{BootstrapError, ExportError, ImportError};
 use crate::raft::effects::Snapshot;
-use crate::raft::membership::Membership;
+use crate::raft::membership::{MAX_FIRST_POSITION, Membership};
 use crate::shard::ShardInput;
 use crate::snapshot::{SnapshotError, SnapshotIn, SnapshotOut, SnapshotView};
 use crate::state_machine::StateMachine;
@@ -68,8 +68,8 @@ impl<M: StateMachine> Host<M> {
         (index, term): (Index, Term),
         view: Box<dyn SnapshotView>,
     ) -> Result<(), ImportError> {
-        // An index in the upper half of `u64` is refused, so that the log has enough indexes left to grow.
-        if index == Index::ZERO || term == Term::ZERO || index.0 >= u64::MAX / 2 {
+        let valid = 1..MAX_FIRST_POSITION;
+        if !valid.contains(&index.0) || !valid.contains(&term.0) {
             return Err(ImportError::NoPosition);
         }
         if !self.status(&[group]).await.is_empty() {

@@ -31,7 +31,7 @@ impl<M: StateMachine> Inner<M> {
             && let Err(error) = self.parts.log.append(batch)
         {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
-            self.on_fatal_error(&error);
+            self.on_log_failure(&error);
             // The peers of an idle group expect no heartbeats, and would not notice that this node has stopped. The messages that wake
             // them are therefore still sent, and depend on no durable state. All other messages are dropped.
             effects

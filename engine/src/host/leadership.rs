@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Host;
+use super::{Host, Inner};
 use crate::raft::RoleName;
 use crate::raft::membership::MemberRole;
 use crate::shard::{GroupStatus, ShardInput};
@@ -64,10 +64,7 @@ impl<M: StateMachine> Host<M> {
     /// Makes this node request the leadership of the groups whose preferred leader it is. Call it, for example, when the disk has
     /// free space again. Does nothing after [`Host::drain`]. After a restart, a node makes these requests automatically.
     pub fn lead_again(&self) {
-        let is_drained = self.inner.is_drained.lock();
-        if !*is_drained {
-            self.inner.broadcast(|| ShardInput::LeadAgain);
-        }
+        self.inner.lead_again();
     }
 
     /// Stops this node from requesting leaderships until [`Host::lead_again`] is called. This transfers no leadership.
@@ -187,12 +184,21 @@ impl<M: StateMachine> Host<M> {
     }
 }
 
+impl<M: StateMachine> Inner<M> {
+    pub(super) fn lead_again(&self) {
+        let is_drained = self.is_drained.lock();
+        if !*is_drained {
+            self.broadcast(|| ShardInput::LeadAgain);
+        }
+    }
+}
+
 /// Chooses a group's next leader among the reachable and eligible voters with the highest match index, or returns the reason why
 /// there is none. A witness (a member that votes but stores no data) cannot lead, and does not have the role `Voter`.
 ///
 /// The choice rotates with the group id, so that one node does not get all groups. It also rotates with `attempt`, because the
 /// previous target may have failed or refused.
-fn transfer_target(
+pub(super) fn transfer_target(
     status: &GroupStatus,
     is_eligible: impl Fn(NodeId) -> bool,
     attempt: usize,

@@ -3,6 +3,7 @@
 //! The start creates the *shards* (the event loops that run the groups), restores the stored groups on them, and spawns the threads. The
 //! shutdown closes the queues of those threads, joins them, and flushes the state machine.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Instant;
@@ -11,8 +12,10 @@ use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::addresses::AddressBook;
+use super::applied::AppliedIndexes;
 use super::applying::ApplyStage;
 use super::balance::BusyTime;
+use super::failure::{FailureState, panic_message};
 use super::observer::Observer;
 use super::shard_map::ShardMap;
 use super::snapshots::SnapshotQueues;
@@ -99,6 +102,17 @@ impl<M: StateMachine> Host<M> {
 
     /// Stops all groups and threads, and flushes the state machine. Blocks, and may be called again. The log stays open: the
     /// code that opened it must close it.
+    ///
+    /// A snapshot that is being written or restored is cancelled. Other running calls of the state machine are awaited.
+    ///
+    /// The state machine is not flushed if it has failed, or if a thread has panicked. The next start then applies the entries
+    /// after its last flush again.
+    ///
+    /// # Errors
+    /// The error of the flush, or the error with which the state machine has failed earlier. The latter is returned only once.
+    ///
+    /// # Panics
+    /// Panics if the flush panics.
     pub fn shut_down(&self) -> Result<(), M::Error> {
         self.inner.stopping.store(true, Ordering::Release);
         self.inner.parts.transport.shut_down();
@@ -108,10 +122,13 @@ impl<M: StateMachine> Host<M> {
         self.inner.snapshot_queues.close();
         self.inner.fetches.close();
         for thread in self.threads.lock().drain(..) {
-            thread.thread().unpark(); // the timer thread sleeps by parking
+            thread.thread().unpark(); // the timer and the watchdog sleep by parking
             if thread.join().is_err() {
                 tracing::error!("a thread of the host panicked");
             }
+        }
+        if self.inner.failure.is_state_in_doubt() {
+            return self.inner.failure.take_machine_error().map_or(Ok(()), Err);
         }
         self.inner.parts.machine.flush_before_stop()
     }
@@ -119,11 +136,16 @@ impl<M: StateMachine> Host<M> {
 
 impl<M: StateMachine> Drop for Host<M> {
     fn drop(&mut self) {
-        if !self.inner.stopping.load(Ordering::Acquire)
-            && let Err(error) = self.shut_down()
-        {
-            tracing::error!(%error, "the state machine could not be flushed");
+        if self.inner.stopping.load(Ordering::Acquire) {
+            return;
         }
+        // A panic must not leave this function: during another panic, it would abort the process.
+        let error = match catch_unwind(AssertUnwindSafe(|| self.shut_down())) {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) => error.to_string(),
+            Err(payload) => panic_message(&*payload).to_owned(),
+        };
+        tracing::error!(error, "the state machine could not be flushed");
     }
 }
 
@@ -140,6 +162,7 @@ impl<M: StateMachine> Inner<M> {
             apply_stages: (0..shard_count)
                 .map(|_| ApplyStage::new(&parts.machine))
                 .collect(),
+            applied_indexes: AppliedIndexes::default(),
             snapshot_queues: SnapshotQueues::new(),
             fetches: TaskQueue::default(),
             addresses: AddressBook::default(),
@@ -163,6 +186,7 @@ impl<M: StateMachine> Inner<M> {
             is_drained: Mutex::new(false),
             stalled_shards: AtomicU32::new(0),
             last_slow_write_at: Mutex::default(),
+            failure: FailureState::new(),
             stopping: AtomicBool::new(false),
             config,
             parts,

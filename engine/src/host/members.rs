@@ -3,19 +3,24 @@
 //! Each method sends a request to the group's *shard*, the event loop that runs the group, and waits for the response.
 
 use std::collections::BTreeSet;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
 use super::retries::deadline_after;
+use super::threads::Thread;
 use super::{Host, Inner, Proposal, Read, Reply};
 use crate::error::{BootstrapError, JoinError, LeaveError, RecoverError};
 use crate::raft::extensions::recovery::RecoveryBasis;
 use crate::raft::membership::Membership;
 use crate::shard::ShardInput;
-use crate::state_machine::StateMachine;
-use crate::types::{GroupId, NodeId};
+use crate::state_machine::{StateError, StateMachine};
+use crate::types::{GroupId, Index, NodeId};
 
 /// A guard that is held while a call waits for this node to join or leave a group. Several calls can wait for the same group.
 /// Dropping the last of their guards sends [`ShardInput::GiveUp`], which cancels the join or leave if it is still pending.
@@ -60,6 +65,9 @@ impl<M: StateMachine> Host<M> {
     /// the ids of the lost directories.
     ///
     /// To avoid this risk, give a node that has lost its data a new node id.
+    ///
+    /// # Errors
+    /// See [`BootstrapError`]. The state machine must have no state of a new group.
     pub async fn bootstrap(
         &self,
         group: GroupId,
@@ -77,6 +85,12 @@ impl<M: StateMachine> Host<M> {
         &self,
         groups: Vec<(GroupId, Membership)>,
     ) -> Vec<(GroupId, BootstrapError)> {
+        let ids: Vec<GroupId> = groups.iter().map(|(group, _)| *group).collect();
+        if !self.look_for_states(ids.clone()).await {
+            let fence = self.inner.failure.fence();
+            let error = fence.map_or(BootstrapError::Stopped, BootstrapError::Fenced);
+            return ids.into_iter().map(|id| (id, error.clone())).collect();
+        }
         let responses = self.call_shards(groups, ShardInput::Bootstrap);
         let mut refused = Vec::new();
         for (group, response) in responses {
@@ -85,6 +99,22 @@ impl<M: StateMachine> Host<M> {
             }
         }
         refused
+    }
+
+    /// Runs [`Inner::record_states`] on a thread that may block. Returns false if the node has failed or is stopping.
+    async fn look_for_states(&self, groups: Vec<GroupId>) -> bool {
+        let inner = Arc::clone(&self.inner);
+        let record = move || {
+            let recorded = catch_unwind(AssertUnwindSafe(|| inner.record_states(&groups)));
+            recorded.unwrap_or_else(|payload| {
+                inner.on_thread_panic(Thread::Caller, &*payload);
+                false
+            })
+        };
+        match Handle::try_current() {
+            Ok(runtime) => runtime.spawn_blocking(record).await.unwrap_or(false),
+            Err(_) => record(), // another executor polls this future
+        }
     }
 
     /// Adds this node to a running group, in the role that `membership` gives it. Returns when the local membership shows that
@@ -186,5 +216,27 @@ impl<M: StateMachine> Host<M> {
         let input = |reply| ShardInput::Recover(group, survivors, seen, reply);
         let response = self.inner.call_shard(group, input).await;
         response.unwrap_or(Err(RecoverError::Stopped))
+    }
+}
+
+impl<M: StateMachine> Inner<M> {
+    /// Tells the shards which of these groups have a state, so that none is founded on top of one. An unreadable state counts too.
+    /// Returns false if the node has failed or is stopping.
+    fn record_states(&self, groups: &[GroupId]) -> bool {
+        for &group in groups {
+            if self.stopping.load(Ordering::Acquire) || self.failure.is_state_in_doubt() {
+                return false;
+            }
+            let has_state = match self.parts.machine.applied(group) {
+                Ok(applied) => applied > Index::ZERO,
+                Err(StateError::Group(_)) => true,
+                Err(StateError::Machine(error)) => {
+                    self.on_machine_failure(error);
+                    return false;
+                }
+            };
+            self.supervision.set_has_state(group, has_state);
+        }
+        true
     }
 }

@@ -65,7 +65,7 @@ impl<M: StateMachine> LogObserver for Observer<M> {
     /// Stops the node from serving, because a write or sync has failed, and the log will make nothing durable any more.
     fn on_fenced(&self, error: &LogError) {
         if let Some(inner) = self.host.upgrade() {
-            inner.on_fatal_error(error);
+            inner.on_log_failure(error);
         }
     }
 

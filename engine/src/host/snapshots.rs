@@ -16,8 +16,8 @@
 mod small;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::sync::{Arc, mpsc};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 
 use parking_lot::Mutex;
 
@@ -26,7 +26,6 @@ use crate::shard::ShardInput;
 use crate::snapshot::SnapshotTask;
 use crate::state_machine::StateMachine;
 use crate::task_queue::TaskQueue;
-use crate::traits::LogError;
 use crate::types::GroupId;
 
 /// An item in the queue of the snapshot threads.
@@ -111,11 +110,14 @@ impl<M: StateMachine> Inner<M> {
             SnapshotWork::Task(task) => Some(task),
             SnapshotWork::Begin(group) => self.request_view(group),
         };
-        let Some(task) = task else {
-            return; // the host is stopping
+        let Some(task) = task.filter(|_| !self.failure.is_state_in_doubt()) else {
+            return; // the host is stopping, or has failed
         };
         let group = task.group();
-        match task.run(&*self.parts.machine, &*self.parts.snapshots) {
+        let (machine, store) = (&*self.parts.machine, &*self.parts.snapshots);
+        let is_cancelled =
+            || self.stopping.load(Ordering::Acquire) || self.failure.is_state_in_doubt();
+        match task.run_cancellable(machine, store, &is_cancelled) {
             Ok(done) => {
                 if self
                     .push(group, ShardInput::SnapshotDone(group, done))
@@ -124,16 +126,15 @@ impl<M: StateMachine> Inner<M> {
                     tracing::debug!(%group, "the outcome of a snapshot task was dropped: the host is stopping");
                 }
             }
-            Err(error) => {
-                tracing::error!(%error, "the state machine failed: this node stops serving");
-                // The failure is reported like that of the log: after `Fenced`, the node serves nothing until a restart.
-                self.on_fatal_error(&LogError::Fenced(Arc::new(io::Error::other(error))));
-            }
+            Err(error) => self.on_machine_failure(error),
         }
     }
 
-    /// Asks the shard for a group's view (step 2), and waits for the reply. Returns `None` if the host is stopping.
+    /// Asks the shard for a group's view (step 2), and waits for the reply. Returns `None` if the host is stopping or has failed.
     fn request_view(&self, group: GroupId) -> Option<SnapshotTask> {
+        if self.failure.is_state_in_doubt() {
+            return None;
+        }
         self.parts.machine.prepare_snapshot(group);
         let (reply, reply_receiver) = mpsc::channel();
         let request = ViewRequest {

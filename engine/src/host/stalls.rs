@@ -44,15 +44,7 @@ impl<M: StateMachine> Host<M> {
     /// Whether the disk is stalled: a recent log write took an election timeout (at least 1 s), or the current call of the state
     /// machine has taken several. Groups whose entries wait for that work cannot respond, even if this node still leads them.
     pub fn is_stuck(&self) -> bool {
-        let inner = &self.inner;
-        // A shard that applies entries inline, on its own thread, does not tick while the state machine hangs. It then cannot report
-        // its stall, so this function also checks each shard's current call of the state machine (its apply stage) directly.
-        inner.stalled_shards.load(Ordering::Relaxed) > 0
-            || (inner.parts.machine.applies_inline()
-                && inner
-                    .apply_stages
-                    .iter()
-                    .any(|stage| inner.is_apply_stalled(stage)))
+        self.inner.is_stuck()
     }
 
     /// Whether the disk is slow: a recent log write took at least half as long as a write that [`Self::is_stuck`] reports.
@@ -64,6 +56,15 @@ impl<M: StateMachine> Host<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
+    pub(super) fn is_stuck(&self) -> bool {
+        // A shard that applies entries inline, on its own thread, does not tick while the state machine hangs. It then cannot report
+        // its stall, so this function also checks each shard's current call of the state machine (its apply stage) directly.
+        let mut stages = self.apply_stages.iter();
+        self.stalled_shards.load(Ordering::Relaxed) > 0
+            || (self.parts.machine.applies_inline()
+                && stages.any(|stage| self.is_apply_stalled(stage)))
+    }
+
     /// Updates a shard's stall state. `log_wait_ticks` is the age of its oldest unfinished log write. That age is counted in ticks,
     /// so that a pause of the process is not a stall.
     pub(super) fn check_stall(&self, shard_id: usize, log_wait_ticks: u64, stall: &mut StallState) {

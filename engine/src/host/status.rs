@@ -1,8 +1,12 @@
 //! Collects the status of groups from all shards, which are the event loops that run them.
 
+use std::sync::atomic::Ordering;
+
 use tokio::sync::oneshot;
 
 use super::{Host, Proposal, Read, Reply};
+use crate::error::ReadError;
+use crate::raft::membership::MemberRole;
 use crate::shard::{GroupStatus, GroupSummary, ShardInput};
 use crate::state_machine::StateMachine;
 use crate::types::{GroupId, NodeId};
@@ -22,6 +26,36 @@ impl<M: StateMachine> Host<M> {
         let mut all = self.query_shards(request).await;
         all.sort_by_key(|status| status.group);
         all
+    }
+
+    /// Returns the status of one group.
+    ///
+    /// # Errors
+    /// The group is not on this node, or the node is stopping or has failed.
+    #[doc(hidden)]
+    pub async fn status_of(&self, group: GroupId) -> Result<GroupStatus, ReadError> {
+        let status = self.status(&[group]).await.pop();
+        if let Some(error) = self.inner.failure.fence() {
+            Err(ReadError::Fenced(error))
+        } else if self.inner.stopping.load(Ordering::Acquire) {
+            Err(ReadError::Stopped)
+        } else {
+            status.ok_or(ReadError::UnknownGroup(group))
+        }
+    }
+
+    /// Like [`Self::status_of`], but also fails if the replica is a witness, or has no usable state.
+    #[doc(hidden)]
+    pub async fn serving_status(&self, group: GroupId) -> Result<GroupStatus, ReadError> {
+        let status = self.status_of(group).await?;
+        if status.member_role == Some(MemberRole::Witness) {
+            let data_members = status.membership.data_members(status.leader);
+            Err(ReadError::Witness(data_members))
+        } else if status.failure.is_some() {
+            Err(ReadError::Stateless(group))
+        } else {
+            Ok(status)
+        }
     }
 
     /// Returns a summary of every group, sorted by id. This is cheap enough for periodic monitoring.

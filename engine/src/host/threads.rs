@@ -1,17 +1,16 @@
-//! Spawns the host's threads, handles their panics, and runs the threads that read old log entries.
+//! Spawns the host's threads, catches their panics, and runs the threads that read old log entries.
 //!
 //! The [`Host`] runs all Raft groups of one node. It spreads them over several event loops, called **shards**. Each shard takes its
 //! inputs from a queue, its **mailbox**. It passes committed entries to its **apply stage**, which runs the state machine.
 
 use std::fmt;
-use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::{Host, Inner};
 use crate::error::StartError;
 use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
-use crate::traits::LogError;
 
 /// The role of one of the host's threads.
 #[derive(Debug, Clone, Copy)]
@@ -28,6 +27,10 @@ pub(super) enum Thread {
     Reader(u32),
     /// Calls [`StateMachine::on_time`], and moves groups between the shards to balance their load.
     Timer,
+    /// Transfers the node's leaderships while it is stalled or its disk is full.
+    Watchdog,
+    /// A thread of the application, or of its runtime, that calls the state machine for a request.
+    Caller,
 }
 
 impl fmt::Display for Thread {
@@ -39,24 +42,8 @@ impl fmt::Display for Thread {
             Self::SmallSnapshots => f.write_str("snapshot-small"),
             Self::Reader(index) => write!(f, "reader-{index}"),
             Self::Timer => f.write_str("clock"),
-        }
-    }
-}
-
-/// Stops the whole node from serving if the thread that holds this guard panics. Without the guard, this could happen:
-///
-/// 1. An assertion fails in one group, which ends the shard's thread.
-/// 2. Requests for the shard's other groups still enter its mailbox.
-/// 3. Their callers wait for ever, while the node's other shards continue to lead.
-struct PanicGuard<M: StateMachine> {
-    inner: Arc<Inner<M>>,
-    thread: Thread,
-}
-
-impl<M: StateMachine> Drop for PanicGuard<M> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.inner.on_thread_panic(self.thread);
+            Self::Watchdog => f.write_str("watchdog"),
+            Self::Caller => f.write_str("of a caller"),
         }
     }
 }
@@ -72,11 +59,10 @@ impl<M: StateMachine> Host<M> {
         let spawned = std::thread::Builder::new()
             .name(thread.to_string())
             .spawn(move || {
-                let _guard = PanicGuard {
-                    inner: Arc::clone(&inner),
-                    thread,
-                };
-                body(inner);
+                let run = AssertUnwindSafe(|| body(Arc::clone(&inner)));
+                if let Err(payload) = catch_unwind(run) {
+                    inner.on_thread_panic(thread, &*payload);
+                }
             });
         self.threads
             .lock()
@@ -90,27 +76,6 @@ impl<M: StateMachine> Host<M> {
 const MAX_FETCHES: usize = 32;
 
 impl<M: StateMachine> Inner<M> {
-    /// Handles the panic of a thread. Drops its pending work, so that the callers learn that no response will come, and stops
-    /// all shards from serving.
-    pub(super) fn on_thread_panic(&self, thread: Thread) {
-        tracing::error!(%thread, "a thread died of a broken invariant: this node stops serving");
-        match thread {
-            Thread::Shard(shard_id) => {
-                self.runners[shard_id].drop_shard();
-                self.mailboxes[shard_id].abandon();
-                self.apply_stages[shard_id].mailbox.close();
-                // The peers of idle groups expect no heartbeats, so only closed connections can reveal the failure to them.
-                self.parts.transport.shut_down();
-            }
-            Thread::Applier(shard_id) => self.apply_stages[shard_id].abandon(),
-            // These threads have no mailbox to close.
-            Thread::Snapshots(_) | Thread::SmallSnapshots | Thread::Reader(_) | Thread::Timer => {}
-        }
-        // The shards treat the panic like a failure of the log (`Fenced`): they serve nothing until the node is restarted.
-        let reason = io::Error::other(format!("the thread {thread} died"));
-        self.on_fatal_error(&LogError::Fenced(Arc::new(reason)));
-    }
-
     /// The body of a reader thread, which reads the log entries that the shards do not have in memory.
     pub(super) fn run_reader(&self) {
         loop {

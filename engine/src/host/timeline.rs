@@ -58,13 +58,22 @@ pub struct Timeline {
     begin: Instant,
     /// Nanoseconds since `begin`, or 0 if the stage has not ended.
     ends: [AtomicU64; STAGES.len()],
+    /// The log index of the proposal's last attempt, or 0 while it has none.
+    index: AtomicU64,
 }
 
 impl Timeline {
     /// Creates the timeline of a request that began at `begin`.
     pub fn new(begin: Instant) -> Arc<Self> {
         let ends = [const { AtomicU64::new(0) }; STAGES.len()];
-        Arc::new(Self { begin, ends })
+        let index = AtomicU64::new(0);
+        Arc::new(Self { begin, ends, index })
+    }
+
+    /// The log index of a proposal that has returned its output.
+    #[doc(hidden)]
+    pub fn index(&self) -> Index {
+        Index(self.index.load(Relaxed))
     }
 
     /// When the request began.
@@ -154,6 +163,7 @@ impl Timelines {
                 && let Some(timeline) = &client.timeline
             {
                 timeline.stamp(Stage::Leader, turn_start);
+                timeline.index.store(index.0, Relaxed);
                 self.unsynced
                     .push_back((self.newest_ticket, Arc::clone(timeline)));
                 let waiting = self.uncommitted.entry(*group).or_default();

@@ -44,7 +44,7 @@ struct UnconfirmedCommands {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// The body of the timer thread. Returns when the host stops.
+    /// The body of the timer thread. Returns when the host stops, or its state machine has failed.
     ///
     /// `self.leading` holds the groups that this node leads, each with the time at which that leadership began.
     pub(super) fn run_timer(&self) {
@@ -61,6 +61,9 @@ impl<M: StateMachine> Inner<M> {
                 // every leadership to now, which gives each lease its full duration again.
                 self.leading.begin_anew();
                 continue;
+            }
+            if self.failure.is_state_in_doubt() {
+                return;
             }
             let commands = self.parts.machine.on_time(&self.leading);
             // Consecutive commands of the same group share one read index request.

@@ -258,8 +258,8 @@ impl<M: StateMachine> Inner<M> {
         let pushed = push();
         if is_borrowed {
             let outcome = catch_unwind(AssertUnwindSafe(|| self.run_borrowed(shard_id)));
-            if outcome.is_err() {
-                self.on_thread_panic(Thread::Shard(shard_id));
+            if let Err(payload) = &outcome {
+                self.on_thread_panic(Thread::Shard(shard_id), &**payload);
             }
             // The shard's thread is woken if work remains, or after a panic so that it can exit.
             let should_wake = outcome.unwrap_or(true);

@@ -35,6 +35,9 @@ use super::membership::MAX_MEMBERS;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
+/// The most steps of a change. One change can remove all members, and add as many new ones.
+const MAX_STEPS: usize = 2 * MAX_MEMBERS;
+
 /// One step of a `ConfChange`, which concerns one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change {
@@ -132,6 +135,20 @@ impl ConfChange {
             changes,
             ..Self::default()
         }
+    }
+
+    /// Whether a change from the application can be encoded, and decodes to the same value.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        let lengths = [
+            self.addresses.len(),
+            self.incarnations.len(),
+            self.formats.len(),
+        ];
+        lengths.iter().all(|&length| u16::try_from(length).is_ok())
+            && self.changes.len() <= MAX_STEPS
+            && self.expected != Some(Index(u64::MAX))
+            && self.addresses.values().all(PeerAddress::is_well_formed)
+            && !self.incarnations.values().any(|&id| id == 0)
     }
 
     /// Whether the change needs no joint configuration. See [`Transition::Auto`].

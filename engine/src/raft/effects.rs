@@ -92,7 +92,7 @@ pub enum Input {
     },
     /// A local client proposes a configuration change. The result is a [`ProposalOutcome`].
     ///
-    /// If the leader rejects the change, it appends an empty command in its place. The outcome is then still `Appended`, so only the
+    /// If the leader rejects the change, it appends a no-op in its place. The outcome is then still `Appended`, so only the
     /// applied entry shows whether the change was accepted.
     ProposeConfChange {
         /// The caller's request number, which must increase.

@@ -38,6 +38,8 @@ use crate::types::{Index, NodeId};
 
 /// The maximum number of members in a group. A quorum of more than a few voters only adds latency.
 pub const MAX_MEMBERS: usize = 64;
+/// The bound of an index or a term with which a group starts. It leaves the upper half of `u64` for the group to grow.
+pub(crate) const MAX_FIRST_POSITION: u64 = u64::MAX / 2;
 
 /// The role of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -113,7 +115,7 @@ pub enum MembershipError {
     TooMany(usize),
     #[error("members {0} and {1} have the same address")]
     DuplicateAddress(NodeId, NodeId),
-    #[error("the stored membership does not decode")]
+    #[error("the membership does not decode, or has an invalid host name, incarnation or index")]
     Malformed,
 }
 
@@ -144,7 +146,23 @@ impl Membership {
                 return Err(MembershipError::DuplicateAddress(other, id));
             }
         }
-        Ok(())
+        if self.is_well_formed() {
+            Ok(())
+        } else {
+            Err(MembershipError::Malformed)
+        }
+    }
+
+    /// Whether a membership from the application can be encoded, and decodes again.
+    fn is_well_formed(&self) -> bool {
+        let outgoing = self.joint.as_ref().map_or(0, |joint| joint.outgoing.len());
+        let lengths = [outgoing, self.incarnations.len(), self.formats.known.len()];
+        lengths.iter().all(|&length| u16::try_from(length).is_ok())
+            && self.index.0 < MAX_FIRST_POSITION
+            && self
+                .addresses()
+                .all(|(_, address)| address.is_well_formed())
+            && !self.incarnations.values().any(|&id| id == 0)
     }
 
     /// Returns the addresses of the members of both halves. A member of both appears twice.

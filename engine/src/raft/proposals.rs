@@ -255,13 +255,13 @@ impl Group {
         if !is_member {
             return Err(Refusal::NoLeader); // a removed leader accepts no new entries
         }
-        if kind == EntryKind::Normal && leader.survivors.is_some() {
+        if kind != EntryKind::ConfChange && leader.survivors.is_some() {
             return Err(Refusal::NoLeader); // a quorum recovery must finish first
         }
         if leader.transferee.is_some() || leader.is_leaving {
             return Err(Refusal::Transferring); // the next leader must have the whole log (thesis §3.10)
         }
-        // A full or overloaded log refuses commands. Empty commands and configuration changes still pass: they are small, and a
+        // A full or overloaded log refuses commands. Empty entries and configuration changes still pass: they are small, and a
         // change may relieve the node.
         if self.driver.log_space != Room::Free && kind == EntryKind::Normal && !payload.is_empty() {
             return Err(Refusal::Busy);

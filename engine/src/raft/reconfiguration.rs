@@ -57,12 +57,12 @@ impl Group {
 
     /// Appends a configuration change, and returns its index. An error means that nothing was appended.
     ///
-    /// If the change is not allowed now, an empty command is appended in its place. The proposer, which may be a follower, thus learns
-    /// the outcome when the returned index is applied: an empty command there means that the change was refused.
+    /// If the change is not allowed now, a no-op is appended in its place. The proposer, which may be a follower, thus learns
+    /// the outcome when the returned index is applied: any other entry than the change means that it was refused.
     pub(super) fn append_conf_change(&mut self, change: &ConfChange) -> Result<Index, Refusal> {
         if let Some(reason) = self.change_refusal(change) {
             tracing::debug!(group = %self.id, ?change, reason, "configuration change refused");
-            return self.append_proposal(EntryKind::Normal, Bytes::new());
+            return self.append_proposal(EntryKind::Noop, Bytes::new());
         }
         // The membership records each member's *incarnation*, the random id of its data directory, which reveals a wiped disk. If the
         // leader's own is still missing, the change records it too.
@@ -296,7 +296,7 @@ impl Group {
         };
         // `ConfChange::default()` is the empty change, which ends the joint configuration.
         //
-        // A refused change would cost an empty command in the log (`append_conf_change`). Two checks of `change_refusal` therefore run
+        // A refused change would cost a no-op in the log (`append_conf_change`). Two checks of `change_refusal` therefore run
         // here in advance:
         // - No other change is pending.
         // - New voters can get their barriers. A quorum recovery skips this check.

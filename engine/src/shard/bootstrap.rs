@@ -33,6 +33,11 @@ impl<P, R> Shard<P, R> {
             self.repeated_bootstraps.push(reply);
             return;
         }
+        if self.turn.supervision.has_state(group) {
+            let refusal = Err(BootstrapError::HasState(group));
+            self.turn.respond(AdminResponse::Bootstrap(reply, refusal));
+            return;
+        }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
         // The replica replaces no earlier one, so its term and vote are empty, and `rejoins_as` is `None`.

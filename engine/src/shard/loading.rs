@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::Shard;
 use super::replica::Replica;
 use crate::description::Description;
-use crate::events::SnapshotEvent;
+use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Group;
 use crate::raft::effects::Snapshot;
 use crate::raft::extensions::incarnation::Identity;
@@ -49,6 +49,10 @@ impl<P, R> Shard<P, R> {
                 && replica.raft.rejoins_as().is_none()
             {
                 replica.set_desired_membership(turn, Some(desired_membership));
+            }
+            // The startup could restore no state. A recorded failure has had its event already.
+            if let (None, Some(error)) = (replica.failure(), replica.reported_failure()) {
+                turn.emit(GroupEvent::Halted { group, error });
             }
         });
     }

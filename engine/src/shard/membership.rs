@@ -64,7 +64,7 @@ impl<P, R> Replica<P, R> {
             self.transitions().held_apply_tasks.get_or_insert_default(); // starts to hold tasks back
             turn.out.wants_turn = true;
         } else if self.transitions.is_some() {
-            // The leader appends an empty command in place of a change that it refuses. These blocks contain no change, so a caller
+            // The leader appends a no-op in place of a change that it refuses. These blocks contain no change, so a caller
             // that waits for one of their indexes has been refused.
             self.fail_refused_changes(turn, last_index);
         }

@@ -231,6 +231,24 @@ impl<P, R> Replica<P, R> {
         self.stop_serving(turn, error);
     }
 
+    /// Starts the next remedy after the state machine has rejected the snapshot at `index`.
+    ///
+    /// A newer snapshot that fails during a repair is no progress. It counts as the same failure. Otherwise a group with
+    /// ongoing writes would send one snapshot after another, without a pause.
+    pub(super) fn on_restore_failed(
+        &mut self,
+        turn: &mut Turn<P, R>,
+        index: Index,
+        error: GroupError,
+    ) {
+        let failures = &mut self.transitions().failures;
+        if let (Some(_), Some((failed_index, _))) = (&failures.current, &mut failures.last_attempt)
+        {
+            *failed_index = index.max(*failed_index);
+        }
+        self.on_state_failed(turn, index, error);
+    }
+
     /// Advances the timer by one tick, and begins the next round of remedies when it expires.
     pub(super) fn maybe_retry_repair(&mut self, turn: &mut Turn<P, R>) {
         // `has_transition` tests the predicate without allocating `transitions`.

@@ -173,7 +173,7 @@ impl<P, R> Replica<P, R> {
             // The state machine has failed to restore the snapshot, whose file may be intact.
             SnapshotDone::NotTaken(index, error) => {
                 self.step(turn, Input::SnapshotLost(index)); // tells Raft that the replica needs another snapshot
-                self.on_state_failed(turn, index, error);
+                self.on_restore_failed(turn, index, error);
                 self.finish_restore(turn);
             }
             SnapshotDone::Restored { snapshot, removed } => {

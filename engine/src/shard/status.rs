@@ -100,7 +100,7 @@ impl<P, R> Replica<P, R> {
     ///
     /// A replica that has lost its state machine's data needs a snapshot from a leader on another node. While it knows no such leader,
     /// it counts as failed too.
-    fn reported_failure(&self) -> Option<GroupError> {
+    pub(super) fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         // A joining replica also needs a snapshot, but only because it still waits for its first state.
         let needs_repair = raft.log().needs_snapshot() && !raft.is_joining();

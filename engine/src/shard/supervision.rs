@@ -34,6 +34,9 @@ pub struct Supervision {
     /// Tracks whether several groups compete for the log ([`super::pacing`]). Only the shards use it. It is here because all shards
     /// of the node need the same instance.
     pub(super) log_writers: LogWriters,
+    /// The groups for which the state machine had a state at their last bootstrap call. The host records them before it passes a call
+    /// on, because a shard must not wait for the state machine.
+    groups_with_state: Mutex<BTreeSet<GroupId>>,
 }
 
 impl Supervision {
@@ -55,6 +58,20 @@ impl Supervision {
     /// Returns the groups whose local replica waits for its export.
     pub fn pending_exports(&self) -> Vec<GroupId> {
         self.pending_exports.lock().iter().copied().collect()
+    }
+
+    /// Records whether the state machine has a state of a group that is about to be bootstrapped.
+    pub(crate) fn set_has_state(&self, group: GroupId, has_state: bool) {
+        let mut groups = self.groups_with_state.lock();
+        if has_state {
+            groups.insert(group);
+        } else {
+            groups.remove(&group);
+        }
+    }
+
+    pub(super) fn has_state(&self, group: GroupId) -> bool {
+        self.groups_with_state.lock().contains(&group)
     }
 
     pub(super) fn exports_enabled(&self) -> bool {

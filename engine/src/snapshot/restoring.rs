@@ -5,9 +5,10 @@
 use std::io;
 
 use super::SnapshotStore;
+use super::cancellable::{Cancellable, IsCancelled};
 use crate::raft::effects::Snapshot;
 use crate::shortage::is_shortage;
-use crate::state_machine::{RestoreError, StateError, StateMachine};
+use crate::state_machine::{GroupError, RestoreError, StateError, StateMachine};
 use crate::types::{GroupId, Index};
 
 /// The maximum number of retries of a restore that finds the disk full. The state machine waits for free space in each attempt.
@@ -18,19 +19,30 @@ const MAX_FULL_DISK_RETRIES: u32 = 10;
 /// The snapshot at index zero has no file, and stands for the empty state. Restoring it deletes the group's state.
 ///
 /// # Errors
-/// Fails if the state machine has failed, as a whole or for this group.
+/// Fails if the state machine has failed, as a whole or for this group. The latter includes its rejection of an intact file.
 pub fn restore<M: StateMachine>(
     machine: &M,
     store: &dyn SnapshotStore,
     group: GroupId,
     snapshot: &Snapshot,
 ) -> Result<bool, StateError<M::Error>> {
+    restore_cancellable(machine, store, group, snapshot, &|| false)
+}
+
+/// Like [`restore`], but returns false once `is_cancelled` returns true.
+pub(super) fn restore_cancellable<M: StateMachine>(
+    machine: &M,
+    store: &dyn SnapshotStore,
+    group: GroupId,
+    snapshot: &Snapshot,
+    is_cancelled: IsCancelled,
+) -> Result<bool, StateError<M::Error>> {
     let index = snapshot.index;
     if index == Index::ZERO {
         machine.remove(group)?;
         return Ok(true);
     }
-    let mut outcome = load_and_restore(machine, store, group, snapshot);
+    let mut outcome = load_and_restore(machine, store, group, snapshot, is_cancelled);
     for _ in 0..MAX_FULL_DISK_RETRIES {
         // A full disk is no fault of the snapshot's file, and space may have been freed meanwhile.
         let is_disk_full = |error: &io::Error| error.kind() == io::ErrorKind::StorageFull;
@@ -38,12 +50,19 @@ pub fn restore<M: StateMachine>(
             break;
         }
         tracing::warn!(%group, %index, "the disk was full during the restore of a snapshot; retrying");
-        outcome = load_and_restore(machine, store, group, snapshot);
+        outcome = load_and_restore(machine, store, group, snapshot, is_cancelled);
     }
     match outcome {
         Ok(()) => Ok(true),
         Err(RestoreError::Group(error)) => Err(StateError::Group(error)),
         Err(RestoreError::Machine(error)) => Err(StateError::Machine(error)),
+        Err(RestoreError::Snapshot(_)) if is_cancelled() => Ok(false),
+        // Another copy of an intact file would fail too. As a failure of the group's state, this halts the replica, and its requests
+        // for a snapshot back off.
+        Err(RestoreError::Snapshot(error)) if store.verify(group, index).is_ok() => {
+            let what = format!("the state machine cannot restore the snapshot at {index}: {error}");
+            Err(GroupError::Damaged(what).into())
+        }
         Err(RestoreError::Snapshot(error)) => {
             tracing::error!(%group, %index, %error, "a snapshot cannot be taken over");
             Ok(false)
@@ -57,11 +76,16 @@ fn load_and_restore<M: StateMachine>(
     store: &dyn SnapshotStore,
     group: GroupId,
     snapshot: &Snapshot,
+    is_cancelled: IsCancelled,
 ) -> Result<(), RestoreError<M::Error>> {
     let attempt = || {
         let file = store.load(group, snapshot.index);
         let mut file = file.map_err(|error| RestoreError::Snapshot(io::Error::other(error)))?;
-        machine.restore(group, snapshot.index, snapshot.term, &mut *file)
+        let mut reader = Cancellable {
+            inner: &mut *file,
+            is_cancelled,
+        };
+        machine.restore(group, snapshot.index, snapshot.term, &mut reader)
     };
     loop {
         match attempt() {

@@ -5,7 +5,9 @@
 
 use std::io;
 
-use super::{SnapshotError, SnapshotStore, SnapshotView, restore};
+use super::cancellable::{Cancellable, IsCancelled};
+use super::restoring::restore_cancellable;
+use super::{SnapshotError, SnapshotStore, SnapshotView};
 use crate::raft::effects::Snapshot;
 use crate::state_machine::{GroupError, StateError, StateMachine};
 use crate::types::{GroupId, Index};
@@ -113,14 +115,27 @@ impl SnapshotTask {
         machine: &M,
         store: &dyn SnapshotStore,
     ) -> Result<SnapshotDone, M::Error> {
+        self.run_cancellable(machine, store, &|| false)
+    }
+
+    /// Like [`Self::run`], but a save or a restore fails once `is_cancelled` returns true.
+    pub(crate) fn run_cancellable<M: StateMachine>(
+        self,
+        machine: &M,
+        store: &dyn SnapshotStore,
+        is_cancelled: IsCancelled,
+    ) -> Result<SnapshotDone, M::Error> {
+        let restore = |group, snapshot: &Snapshot| {
+            restore_cancellable(machine, store, group, snapshot, is_cancelled)
+        };
         match self {
             Self::Save(group, snapshot, mut view) => {
-                save(machine, store, group, snapshot, &mut *view)
+                save(machine, store, group, snapshot, &mut *view, is_cancelled)
             }
             Self::Keep(group, index, keep_snapshots_from) => {
                 flush(machine, store, group, index, keep_snapshots_from)
             }
-            Self::Restore(group, snapshot) => match restore(machine, store, group, &snapshot) {
+            Self::Restore(group, snapshot) => match restore(group, &snapshot) {
                 Ok(true) => {
                     let removed = remove_older(store, group, snapshot.index);
                     Ok(SnapshotDone::Restored { snapshot, removed })
@@ -155,9 +170,16 @@ fn save<M: StateMachine>(
     group: GroupId,
     snapshot: Snapshot,
     view: &mut dyn SnapshotView,
+    is_cancelled: IsCancelled,
 ) -> Result<SnapshotDone, M::Error> {
     let index = snapshot.index;
-    match store.save(group, &snapshot, view) {
+    let mut view = Cancellable {
+        inner: view,
+        is_cancelled,
+    };
+    match store.save(group, &snapshot, &mut view) {
+        // The flush below must not follow a failure of the state machine on another thread.
+        _ if is_cancelled() => return Ok(SnapshotDone::NotSaved),
         Ok(()) => {}
         // The view reports a corrupt state as `InvalidData`.
         Err(SnapshotError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {

@@ -124,8 +124,8 @@ impl Header {
         }
         let group = GroupId(fields.get_u32_le());
         let (index, term) = (Index(fields.get_u64_le()), Term(fields.get_u64_le()));
-        // Versions and group ids start at 1, and a snapshot covers at least one entry.
-        if version == 0 || group.0 == 0 || index == Index::ZERO {
+        // Versions start at 1, and a snapshot covers at least one entry.
+        if version == 0 || index == Index::ZERO {
             return Err(FormatError::Damaged("its header makes no sense"));
         }
         let membership = Membership::decode(membership)

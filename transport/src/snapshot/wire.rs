@@ -301,8 +301,8 @@ fn take_offer(body: &mut Bytes) -> Result<Offer, Error> {
     let Message::InstallSnapshot { snapshot } = item.message else {
         return Err(Error::Malformed("an offer of something else"));
     };
-    if item.group == GroupId(0) || snapshot.index == Index::ZERO {
-        return Err(Error::Malformed("an offer of no group's snapshot"));
+    if snapshot.index == Index::ZERO {
+        return Err(Error::Malformed("an offer of a snapshot without entries"));
     }
     Ok(Offer {
         group: item.group,

@@ -49,8 +49,8 @@ impl<M: StateMachine> Inner<M> {
                             .recv()
                             .map(|work| self.run_snapshot_work(work))
                     };
-                    if catch_unwind(AssertUnwindSafe(run)).is_err() {
-                        self.on_thread_panic(Thread::SmallSnapshots);
+                    if let Err(payload) = catch_unwind(AssertUnwindSafe(run)) {
+                        self.on_thread_panic(Thread::SmallSnapshots, &*payload);
                     }
                     done_sender.send(()).ok();
                 });

@@ -13,10 +13,10 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use super::{Change, ConfChange, Transition};
+use super::{Change, ConfChange, MAX_STEPS, Transition};
 use crate::raft::membership::{
-    MAX_MEMBERS, MembershipError, put_address, put_formats, put_incarnations, take_address,
-    take_formats, take_incarnations,
+    MembershipError, put_address, put_formats, put_incarnations, take_address, take_formats,
+    take_incarnations,
 };
 use crate::types::{Index, NodeId};
 
@@ -93,8 +93,7 @@ impl ConfChange {
             ENCODING_VERSION_WITH_FORMATS => take_formats(bytes)?,
             _ => return Err(MembershipError::Malformed),
         };
-        // The limit allows one change to remove all members and to add as many new ones.
-        if !bytes.is_empty() || changes.len() > 2 * MAX_MEMBERS {
+        if !bytes.is_empty() || changes.len() > MAX_STEPS {
             return Err(MembershipError::Malformed);
         }
         Ok(Self {

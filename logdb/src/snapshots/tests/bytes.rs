@@ -177,9 +177,9 @@ fn right_checksums_do_not_make_wrong_files_right() {
         assert_refused(&long, "a long chunk");
     }
     let mut nobody = right.clone();
-    nobody[12..16].fill(0); // group 0
+    nobody[12..16].fill(0); // group 0, which is not the announced group
     nobody[36..40].copy_from_slice(&membership);
-    assert_refused(&nobody, "no group");
+    assert_refused(&nobody, "another group");
 }
 
 #[test]

@@ -15,7 +15,6 @@ mod calls;
 mod disk_space;
 mod followers;
 mod journal;
-mod leadership;
 mod observations;
 mod peers;
 mod progress;
@@ -29,6 +28,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use multiraft_engine::outage::{Leadership, Shift, TRANSFER_TIMEOUT};
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::raft::quorum::{VoteResult, joint_vote};
 use multiraft_engine::types::{GroupId, NodeId};
@@ -39,7 +39,6 @@ use self::disk_space::FullDisks;
 use self::followers::Followers;
 use self::journal::Journal;
 pub use self::journal::{Change, PeerState, Topic};
-pub use self::leadership::{Leadership, Shift, TRANSFER_TIMEOUT};
 pub use self::observations::{
     Admission, Condition, Disk, Enrolment, Follower, FreeSpace, Input, LedGroup, Lookups,
     Observations, Pace, Replica, Standing, Unsettled,
@@ -357,7 +356,7 @@ impl Health {
         let condition = verdicts.condition_as_member();
         let shifts = self
             .leadership
-            .step(context.now, condition, targets, can_transfer);
+            .step(context.now, condition.fault(), targets, can_transfer);
         actions.extend(shifts.into_iter().map(Action::Shift));
     }
 }

@@ -461,7 +461,7 @@ fn decode_and_execute(writer: &mut Writer<'_>, entry: &Entry) -> Result<EntryRes
                 writer.change_options(change).map_err(Into::into)
             }
             Ok(None) => return Err(KvError::UnknownCommand { group, index }),
-            // The engine logs an empty payload in place of a rejected membership change.
+            // Releases up to 0.4.0 log an empty payload in place of a rejected membership change.
             Err(refusal) if entry.payload.is_empty() => Err(refusal.into()),
             Err(refusal) => {
                 let bytes = entry.payload.len();

@@ -47,7 +47,12 @@ pub async fn watch(host: Arc<Host<KvMachine>>, log: Arc<LogDb>, health: HealthRe
         let preferred_successors = BTreeSet::new();
         let can_transfer = || true;
         // A "shift" is a decision that this node gives up its leaderships, or accepts leadership again.
-        for shift in leadership.step(now(), condition, &preferred_successors, can_transfer) {
+        for shift in leadership.step(
+            now(),
+            condition.fault(),
+            &preferred_successors,
+            can_transfer,
+        ) {
             driver.shift(shift).await;
         }
         tokio::time::sleep(STEP_PERIOD).await;

@@ -18,12 +18,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use multiraft_engine::outage::Backoff;
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::peer::PeerRequest;
 
 use super::progress::Progress;
-use super::timing::Backoff;
 use super::{Action, FreeSpace, LedGroup, StepContext, Verdicts, is_quorum};
 use crate::is_directory;
 

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use multiraft_engine::outage::Fault;
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::raft::progress::ProgressState;
 use multiraft_engine::shard::GroupStatus;
@@ -155,7 +156,17 @@ impl Disk {
 impl Condition {
     /// Whether the node can append the log entries that leaders send.
     pub fn takes_entries(self) -> bool {
-        matches!(self, Self::Well | Self::NearlyFull)
+        self.fault().is_none()
+    }
+
+    /// Returns the reason why the node takes no log entries, if there is one.
+    pub fn fault(self) -> Option<Fault> {
+        match self {
+            Self::Well | Self::NearlyFull => None,
+            Self::Full => Some(Fault::Full),
+            Self::Stuck => Some(Fault::Stuck),
+            Self::Failed => Some(Fault::Failed),
+        }
     }
 }
 

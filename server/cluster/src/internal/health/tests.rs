@@ -254,7 +254,7 @@ fn hand_overs(situation: impl Fn(u64) -> (Condition, u32)) -> Vec<u64> {
         let (condition, heir) = situation(*second);
         let shifts = leadership.step(
             Duration::from_secs(*second),
-            condition,
+            condition.fault(),
             &[node(heir)].into(),
             || true,
         );

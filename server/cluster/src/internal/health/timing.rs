@@ -1,12 +1,9 @@
-//! Timers for the rules of the node's health evaluation: how long a state has lasted, and when an action may be repeated.
+//! A timer for the rules of the node's health evaluation, which measures how long a state has lasted.
 //!
-//! The timers read no clock. The caller passes each point in time as a `Duration` of its monotonic clock.
+//! The timer reads no clock. The caller passes each point in time as a `Duration` of its monotonic clock.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// The longest pause of a [`Backoff`].
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The time since which each key has been observed without a gap.
 #[derive(Debug)]
@@ -38,25 +35,5 @@ impl<K: Copy + Ord> FirstSeenTimes<K> {
         self.0
             .get(&key)
             .map_or(Duration::ZERO, |since| now.saturating_sub(*since))
-    }
-}
-
-/// A pause that doubles with each attempt.
-#[derive(Debug, Default)]
-pub(super) struct Backoff {
-    next_attempt_at: Duration,
-    pause: Duration,
-}
-
-impl Backoff {
-    /// Whether the pause after the last attempt has passed.
-    pub fn is_due(&self, now: Duration) -> bool {
-        now >= self.next_attempt_at
-    }
-
-    /// Records an attempt, and doubles the pause before the next one. The pause is at least `first_pause`.
-    pub fn on_attempt(&mut self, now: Duration, first_pause: Duration) {
-        self.pause = (2 * self.pause).max(first_pause).min(MAX_BACKOFF);
-        self.next_attempt_at = now + self.pause;
     }
 }

@@ -1,5 +1,6 @@
 //! Decides when a node with a full or stuck disk transfers its leaderships to peers, and when it asks for them again.
-//! The node's periodic health evaluation (`Health::step`) calls it. A disk is *stuck* if it hangs or returns errors.
+//! The host's watchdog calls it periodically, and so does the storage node's health evaluation. A disk is *stuck* if it hangs or returns
+//! errors.
 //!
 //! An *outage* is a period in which the node cannot append log entries. The node then takes three steps, each of which is a `Shift`:
 //! 1. It stops asking for leaderships.
@@ -19,10 +20,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use multiraft_engine::types::NodeId;
-
-use super::Condition;
-use super::timing::Backoff;
+use crate::types::NodeId;
 
 /// The time limit for one attempt to transfer the leaderships. The backoff between attempts and the outage delay both start at this
 /// value, and double from there.
@@ -36,6 +34,19 @@ const UNDELAYED_OUTAGES: u32 = 2;
 const MAX_DOUBLINGS: u32 = 4;
 /// The count of outages is reset after the node has been healthy for this time, plus four times the outage delay.
 const RESET_TIME: Duration = Duration::from_secs(60);
+/// The longest pause of a [`Backoff`].
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+
+/// The cause of an outage.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// The disk has no space for log entries.
+    Full,
+    /// A log write or a call of the state machine hangs, or the disk returns errors.
+    Stuck,
+    /// The node serves nothing until it restarts.
+    Failed,
+}
 
 /// An instruction to the node to stop or to resume leading groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,18 +87,18 @@ struct Outage {
 }
 
 impl Leadership {
-    /// Returns the instructions that are due. `targets` are the healthy peers. `can_transfer` says whether one of them may lead a group
-    /// that this node leads.
+    /// Returns the instructions that are due. `fault` is `None` while the node is healthy. `targets` are the healthy peers.
+    /// `can_transfer` says whether one of them may lead a group that this node leads.
     pub fn step(
         &mut self,
         now: Duration,
-        condition: Condition,
+        fault: Option<Fault>,
         targets: &BTreeSet<NodeId>,
         can_transfer: impl FnOnce() -> bool,
     ) -> Vec<Shift> {
-        if condition.takes_entries() {
+        let Some(fault) = fault else {
             return Vec::from_iter(self.step_while_healthy(now));
-        }
+        };
         let delay = self.delay();
         let mut shifts = Vec::new();
         let outage = self.outage.get_or_insert_with(|| {
@@ -97,11 +108,11 @@ impl Leadership {
                 ..Outage::default()
             }
         });
-        let may_transfer = match condition {
-            Condition::Stuck => true,
-            Condition::Full => now >= outage.since + delay,
+        let may_transfer = match fault {
+            Fault::Stuck => true,
+            Fault::Full => now >= outage.since + delay,
             // A failed node needs no transfer: its peers get no heartbeats from it, and elect other leaders.
-            Condition::Failed | Condition::Well | Condition::NearlyFull => false,
+            Fault::Failed => false,
         };
         let has_new_target = !targets.is_subset(&outage.known_targets);
         let is_search_time = now >= outage.next_search_at && outage.transfer_backoff.is_due(now);
@@ -119,7 +130,7 @@ impl Leadership {
 
     /// Schedules `LeadAgain` when the node stops *declining*. A node that is short of disk space declines (rejects) the entries of some
     /// groups. Once it accepts all entries again, it may lead those groups again.
-    pub(super) fn on_declining_ended(&mut self, now: Duration) {
+    pub fn on_declining_ended(&mut self, now: Duration) {
         self.leads_again_at.get_or_insert(now);
     }
 
@@ -146,5 +157,25 @@ impl Leadership {
             Some(doublings) => TRANSFER_TIMEOUT * (1 << doublings.min(MAX_DOUBLINGS)),
             None => Duration::ZERO,
         }
+    }
+}
+
+/// A pause that doubles with each attempt. It reads no clock: the caller passes the time.
+#[derive(Debug, Default)]
+pub struct Backoff {
+    next_attempt_at: Duration,
+    pause: Duration,
+}
+
+impl Backoff {
+    /// Whether the pause after the last attempt has passed.
+    pub fn is_due(&self, now: Duration) -> bool {
+        now >= self.next_attempt_at
+    }
+
+    /// Records an attempt, and doubles the pause before the next one. The pause is at least `first_pause`.
+    pub fn on_attempt(&mut self, now: Duration, first_pause: Duration) {
+        self.pause = (2 * self.pause).max(first_pause).min(MAX_BACKOFF);
+        self.next_attempt_at = now + self.pause;
     }
 }

@@ -1,0 +1,109 @@
+//! The watchdog thread: transfers the node's leaderships while it is stalled or its disk is full.
+//!
+//! The rules of [`crate::outage`] decide when. They bound the rate of transfers, because all nodes may have the same problem. The storage
+//! node runs those rules itself, with its knowledge of the peers' health, and has no watchdog.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use super::leadership::transfer_target;
+use super::threads::Thread;
+use super::{Host, Inner};
+use crate::error::StartError;
+use crate::outage::{Fault, Leadership, Shift};
+use crate::shard::ShardInput;
+use crate::state_machine::StateMachine;
+use crate::types::{GroupId, NodeId};
+
+/// The time between two checks of the node's condition.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The longest wait for a shard's status. A shard that hangs sends no heartbeats, so its groups elect other leaders without a transfer.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl<M: StateMachine> Host<M> {
+    /// Starts the thread that transfers this node's leaderships while it [is stuck](Self::is_stuck) or [lacks room](Self::has_room).
+    #[doc(hidden)]
+    pub fn start_watchdog(&self) -> Result<(), StartError> {
+        self.spawn(Thread::Watchdog, |inner| inner.run_watchdog())
+    }
+}
+
+impl<M: StateMachine> Inner<M> {
+    /// The body of the watchdog thread. Returns when the host stops.
+    fn run_watchdog(&self) {
+        let (mut leadership, mut last_fault, mut attempt) = (Leadership::default(), None, 0);
+        while !self.stopping.load(Ordering::Acquire) {
+            let fault = self.fault();
+            if std::mem::replace(&mut last_fault, fault) != fault {
+                log_change(fault);
+            }
+            let mut transfers = Vec::new();
+            let can_transfer = || {
+                transfers = self.possible_transfers(attempt);
+                !transfers.is_empty()
+            };
+            let (now, healthy_peers) = (self.started_at.elapsed(), BTreeSet::new()); // the peers' health is unknown
+            for shift in leadership.step(now, fault, &healthy_peers, can_transfer) {
+                match shift {
+                    Shift::GiveWay => self.broadcast(|| ShardInput::GiveWay),
+                    Shift::LeadAgain => self.lead_again(),
+                    Shift::TransferLeadership(_) => {
+                        attempt += 1;
+                        self.start_transfers(&transfers);
+                    }
+                }
+            }
+            std::thread::park_timeout(INTERVAL);
+        }
+    }
+
+    fn fault(&self) -> Option<Fault> {
+        if self.failure.fence().is_some() {
+            Some(Fault::Failed)
+        } else if !self.parts.log.has_room() {
+            Some(Fault::Full)
+        } else {
+            self.is_stuck().then_some(Fault::Stuck)
+        }
+    }
+
+    /// Returns each group that this node leads and that another voter may lead, with that voter.
+    fn possible_transfers(&self, attempt: usize) -> Vec<(GroupId, NodeId)> {
+        let (sender, responses) = mpsc::channel();
+        self.broadcast(|| {
+            let sender = sender.clone();
+            let all_groups = Vec::new();
+            ShardInput::Status(all_groups, Box::new(move |all| drop(sender.send(all))))
+        });
+        drop(sender); // the channel closes after the last response
+        let statuses = std::iter::from_fn(|| responses.recv_timeout(STATUS_TIMEOUT).ok()).flatten();
+        // Only a leader's status lists followers, so no other has a target.
+        let transfers = statuses.filter_map(|status| {
+            let target = transfer_target(&status, |_| true, attempt).ok()?;
+            Some((status.group, target))
+        });
+        transfers.collect()
+    }
+
+    fn start_transfers(&self, transfers: &[(GroupId, NodeId)]) {
+        let groups = transfers.len();
+        tracing::warn!(groups, "this node transfers its leaderships");
+        for &(group, target) in transfers {
+            let input = ShardInput::TransferLeadership(group, target);
+            if self.push(group, input).is_err() {
+                return; // the host is stopping
+            }
+        }
+    }
+}
+
+fn log_change(fault: Option<Fault>) {
+    match fault {
+        Some(Fault::Full) => tracing::warn!("the log's disk is full: this node accepts no entries"),
+        Some(Fault::Stuck) => tracing::warn!("a log write or a call of the state machine hangs"),
+        Some(Fault::Failed) => {} // the failure has its own line
+        None => tracing::info!("this node accepts and applies entries again"),
+    }
+}
