@@ -8,16 +8,10 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::sync::Arc;
 use std::time::Duration;
 
-use multiraft::engine::error::{ChangeMembershipError, ProposeError, ReadError};
-use multiraft::engine::events::{EventSink, GroupEvent};
-use multiraft::engine::raft::conf_change::{Change, ConfChange, Transition};
-use multiraft::engine::raft::effects::Refusal;
-use multiraft::engine::shard::GroupStatus;
-use multiraft::engine::types::{GroupId, NodeId};
-use multiraft::{CallError, InMemory, Node, State};
+use multiraft::error::{ProposeError, ReadError, Refusal};
+use multiraft::{CallError, Event, Events, InMemory, Node, State};
 use tokio::time::{sleep, timeout};
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -89,8 +83,9 @@ fn replace_a_node() -> Result<()> {
 /// Runs one node until its standard input ends.
 #[tokio::main]
 async fn serve(id: u32) -> Result<()> {
-    let builder = Node::builder(id, format!("node-{id}")).events(Arc::new(Elections(id)));
+    let builder = Node::builder(id, format!("node-{id}"));
     let node = builder.start(InMemory::default()).await?;
+    tokio::spawn(report_elections(id, node.events()));
     let mut output = std::io::stdout();
     writeln!(output, "{RESPONSE}{id}={}", node.address())?;
     for line in std::io::stdin().lines() {
@@ -104,12 +99,12 @@ async fn execute(node: &RegisterNode, line: &str) -> Result<String> {
     match line.split_once(' ').unwrap_or((line, "")) {
         ("create", members) => node.create(GROUP, parse_members(members)?).await?,
         ("join", members) => node.join(GROUP, parse_members(members)?).await?,
-        ("remove", id) => remove(node, NodeId::new(id.parse()?).ok_or("ids start at 1")?).await?,
+        ("remove", id) => remove(node, id.parse()?).await,
         ("set", value) => set(node, value).await?,
         ("get", _) => return get(node).await,
         ("members", _) => {
-            let members = status(node).await?.membership.members;
-            let ids: Vec<u32> = members.keys().copied().map(NodeId::get).collect();
+            let status = node.status(GROUP).await.ok_or("the group is not here")?;
+            let ids: Vec<u32> = status.members.iter().map(|member| member.id).collect();
             return Ok(format!("{ids:?}"));
         }
         _ => return Err(format!("unknown command: {line}").into()),
@@ -125,23 +120,12 @@ fn parse_members(text: &str) -> Result<Vec<(u32, &str)>> {
     pairs.collect()
 }
 
-async fn status(node: &RegisterNode) -> Result<GroupStatus> {
-    let mut groups = node.host().status(&[GroupId(GROUP)]).await;
-    Ok(groups.pop().ok_or("the group is not on this node")?)
-}
-
-/// Removes a member that cannot leave by itself. The membership shows whether an attempt took effect.
-async fn remove(node: &RegisterNode, dead: NodeId) -> Result<()> {
-    use ChangeMembershipError::{NotAccepted, Refused, Unknown};
-    while status(node).await?.membership.members.contains_key(&dead) {
-        let change = ConfChange::new(Transition::Auto, vec![Change::Remove(dead)]);
-        match node.host().change_membership(GroupId(GROUP), change).await {
-            Ok(_) => break,
-            Err(NotAccepted(_) | Refused | Unknown) => sleep(RETRY).await,
-            Err(error) => return Err(error.into()),
-        }
+/// Removes a member that cannot leave by itself. A repeated call is safe.
+async fn remove(node: &RegisterNode, dead: u32) {
+    while let Err(error) = node.remove_member(GROUP, dead).await {
+        eprintln!("node {dead} is not removed yet: {error}");
+        sleep(RETRY).await;
     }
-    Ok(())
 }
 
 /// A retry after `Unknown` may apply the command twice. A command for which that matters needs `Once`.
@@ -169,16 +153,12 @@ async fn get(node: &RegisterNode) -> Result<String> {
 }
 
 /// Reports the elections that the node with this id wins.
-struct Elections(u32);
-
-impl EventSink for Elections {
-    fn on_events(&self, events: Vec<GroupEvent>) {
-        for event in events {
-            if let GroupEvent::LeaderUpdated { term, leader, .. } = event
-                && leader == NodeId::new(self.0)
-            {
-                eprintln!("node {} leads in term {term}", self.0);
-            }
+async fn report_elections(id: u32, mut events: Events) {
+    while let Some(event) = events.next().await {
+        if let Event::Leader { term, leader, .. } = event
+            && leader == Some(id)
+        {
+            eprintln!("node {id} leads in term {term}");
         }
     }
 }

@@ -27,8 +27,7 @@ struct Sequence {
 
 impl Sequence {
     /// A command is the number of ids to take. A bad command gets an output too, never an error.
-    fn apply(&mut self, entry: &Entry) -> Option<Range<u64>> {
-        self.applied = entry.index;
+    fn execute(&mut self, entry: &Entry) -> Option<Range<u64>> {
         if entry.kind != EntryKind::Normal {
             return None;
         }
@@ -85,7 +84,14 @@ impl StateMachine for Sequences {
     /// Changes only the memory. After a crash, the engine reapplies the entries that the file lacks.
     fn apply(&self, entries: &[(GroupId, Entry)]) -> io::Result<Outputs<Self::Output>> {
         let mut groups = self.groups.lock();
-        let apply = |(group, entry): &_| Ok(groups.entry(*group).or_default().apply(entry));
+        let apply = |(group, entry): &(GroupId, Entry)| {
+            // The entry changes a copy. If it panics, a concurrent flush stores no part of it.
+            let mut sequence = groups.get(group).copied().unwrap_or_default();
+            let ids = sequence.execute(entry);
+            sequence.applied = entry.index;
+            groups.insert(*group, sequence);
+            Ok(ids)
+        };
         Ok(entries.iter().map(apply).collect())
     }
 

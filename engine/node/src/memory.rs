@@ -27,10 +27,12 @@ pub trait State: Default + Send + 'static {
     /// Applies a command. It must be deterministic: no clock, no randomness, and no iteration order of a hash map.
     fn apply(&mut self, command: &[u8]) -> Self::Output;
 
-    /// Serializes the whole state as a snapshot, for lagging replicas and for the next start.
+    /// Serializes the whole state as a snapshot, for lagging replicas and for the next start. The groups that share this group's thread
+    /// apply no command during the call.
     fn save(&self) -> Vec<u8>;
 
-    /// Deserializes the output of [`Self::save`]. Returns `None` if the bytes are not a valid state.
+    /// Deserializes the output of [`Self::save`]. Returns `None` if the bytes are not a valid state, for example because a newer
+    /// version of the program has written them. The replica then halts with that reason, and tries again after growing pauses.
     fn load(saved: &[u8]) -> Option<Self>;
 }
 
@@ -133,7 +135,8 @@ impl<S: State> Group<S> {
         if self.has_failed {
             return Err(failed());
         }
-        // Configuration changes and a leader's no-op are not commands. An entry with an empty payload counts as a no-op.
+        // Configuration changes and a leader's no-op are not commands. An empty command counts as a no-op, because earlier releases
+        // log one in place of a refused change.
         let is_command = entry.kind == EntryKind::Normal && !entry.payload.is_empty();
         let state = &mut self.state;
         let apply = AssertUnwindSafe(|| is_command.then(|| state.apply(&entry.payload)));
@@ -219,7 +222,7 @@ impl<S: State> StateMachine for InMemory<S> {
         from.read_to_end(&mut saved)?;
         let state = catch_unwind(|| S::load(&saved)).map_err(|_| panicked("load"))?;
         let state = state.ok_or_else(|| {
-            let text = "State::load does not take what State::save wrote";
+            let text = "State::load has rejected it";
             io::Error::new(ErrorKind::InvalidData, text)
         })?;
         *self.find_or_create(group).lock() = Group {

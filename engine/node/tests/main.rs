@@ -5,6 +5,10 @@
     reason = "a test may stop where it stands"
 )]
 
+mod arguments;
+mod contract;
 mod node;
 mod once;
+mod support;
+mod tasks;
 mod testkit;

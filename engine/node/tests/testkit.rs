@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::thread;
 
 use bytes::{Buf, Bytes};
 use multiraft::StateMachine;
 use multiraft::machine::{
-    Entry, EntryKind, GroupId, Index, Leading, Outputs, RestoreError, SnapshotIn, SnapshotOut,
-    SnapshotView, StateError, Term,
+    Entry, EntryKind, GroupError, GroupId, Index, Leading, Outputs, RestoreError, SnapshotIn,
+    SnapshotOut, SnapshotView, StateError, Term,
 };
 use multiraft::testkit::{Failure, Report, Rule, Simulation, check_state_machine, simulate};
 use parking_lot::Mutex;
@@ -29,6 +31,26 @@ enum Bug {
     FlushDoesNothing,
     RemovalIsNotStored,
     PanicsAtItsOwnCommand,
+    UnknownGroupHasAnIndex,
+    OmitsAnOutput,
+    OutputDependsOnOtherGroups,
+    ExecutesConfigurationChanges,
+    FailsAtEmptyCommand,
+    FailsAtGroupZero,
+    FailsAtOverlap,
+    FlushStoresAPartOfAnEntry,
+    ViewIgnoresItsWriter,
+    RestoreKeepsNewerState,
+    RestoreClearsOtherGroups,
+    RestoreIsNotStored,
+    RestoreIgnoresItsReader,
+    RestoreBlamesTheMachine,
+    FailedRestoreKeepsItsIndex,
+    FlushOfGroupDoesNothing,
+    StopStoresAppliedAlone,
+    RemovalOfUnknownGroupFails,
+    RemovalKeepsTheState,
+    RemovalClearsOtherGroups,
 }
 
 /// The applied index and the sum of each group.
@@ -39,6 +61,11 @@ struct Sums {
     bug: Bug,
     memory: Rows,
     stored: Rows,
+    /// The calls of `apply` that have begun, and those of `flush` that have ended.
+    applies: AtomicU64,
+    flushes: AtomicU64,
+    /// Whether later flushes are lost, as if the process had ended here.
+    is_crashed: AtomicBool,
 }
 
 /// Opens machines whose stores outlive them.
@@ -51,6 +78,9 @@ fn opener(bug: Bug) -> impl Fn(&Path) -> Sums {
             bug,
             memory,
             stored,
+            applies: AtomicU64::new(0),
+            flushes: AtomicU64::new(0),
+            is_crashed: AtomicBool::new(false),
         }
     }
 }
@@ -63,11 +93,45 @@ fn look(machine: &Sums, group: GroupId) -> u64 {
     row(&machine.memory, group).1
 }
 
-struct View(Box<dyn Fn() -> io::Result<u64> + Send>);
+struct View(Bug, Box<dyn Fn() -> io::Result<u64> + Send>);
 
 impl SnapshotView for View {
     fn write_to(&mut self, out: &mut dyn SnapshotOut) -> io::Result<()> {
-        out.write_all(&self.0()?.to_le_bytes())
+        let written = out.write_all(&self.1()?.to_le_bytes());
+        if self.0 == Bug::ViewIgnoresItsWriter {
+            return Ok(());
+        }
+        written
+    }
+}
+
+impl Sums {
+    /// Injects the bugs that need a second thread. Such a call waits for the other one, so that no test depends on the scheduler.
+    fn race(&self, entries: &[(GroupId, Entry)]) -> io::Result<()> {
+        let (group, entry) = &entries[0];
+        // Only the check's own threads have no name.
+        let is_racing = *group == GroupId(0) && thread::current().name().is_none();
+        let wait_for = |count: &AtomicU64, calls: u64| {
+            let before = count.load(SeqCst);
+            while is_racing && count.load(SeqCst) < before + calls {
+                thread::yield_now();
+            }
+        };
+        self.applies.fetch_add(1, SeqCst);
+        match self.bug {
+            Bug::FailsAtOverlap if is_racing => {
+                wait_for(&self.applies, 1);
+                return Err(io::Error::other("the database is busy"));
+            }
+            Bug::FlushStoresAPartOfAnEntry if is_racing && entry.index == Index(2) => {
+                // Of three flushes on two threads, at least one begins and ends in here.
+                self.memory.lock().entry(*group).or_default().0 = entry.index;
+                wait_for(&self.flushes, 3);
+                self.is_crashed.store(true, SeqCst);
+            }
+            _ => {}
+        }
+        Ok(())
     }
 }
 
@@ -76,15 +140,21 @@ impl StateMachine for Sums {
     type Error = io::Error;
 
     fn applied(&self, group: GroupId) -> Result<Index, StateError<io::Error>> {
-        Ok(row(&self.memory, group).0)
+        let least = Index(u64::from(self.bug == Bug::UnknownGroupHasAnIndex));
+        Ok(row(&self.memory, group).0.max(least))
     }
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> io::Result<Outputs<u64>> {
+        self.race(entries)?;
         let (mut memory, mut stored) = (self.memory.lock(), self.stored.lock());
         let apply = |(group, entry): &(GroupId, Entry)| {
+            let groups = memory.len() as u64;
             let (applied, sum) = memory.entry(*group).or_default();
             let previous = std::mem::replace(applied, entry.index);
-            let added: u64 = entry.payload.iter().copied().map(u64::from).sum();
+            let is_command = entry.kind == EntryKind::Normal;
+            let is_executed = is_command || self.bug == Bug::ExecutesConfigurationChanges;
+            let bytes = entry.payload.iter().filter(|_| is_executed);
+            let added: u64 = bytes.copied().map(u64::from).sum();
             *sum += added;
             match self.bug {
                 Bug::RandomOutput => return Ok(rand::random()),
@@ -93,17 +163,43 @@ impl StateMachine for Sums {
                 Bug::StoresAppliedAlone => stored.entry(*group).or_default().0 = *applied,
                 Bug::StoresStateAlone => stored.entry(*group).or_default().1 = *sum,
                 Bug::PanicsAtItsOwnCommand => assert_ne!(entry.payload, "timer"),
+                Bug::OutputDependsOnOtherGroups => return Ok(added + groups),
+                Bug::FailsAtEmptyCommand if is_command && entry.payload.is_empty() => {
+                    return Err(GroupError::Damaged("no opcode".to_owned()));
+                }
+                Bug::FailsAtGroupZero => assert_ne!(group.0, 0, "group zero"),
                 _ => {}
             }
             Ok(added)
         };
-        Ok(entries.iter().map(apply).collect())
+        let mut outputs: Vec<_> = entries.iter().map(apply).collect();
+        if self.bug == Bug::OmitsAnOutput {
+            outputs.truncate(2);
+        }
+        Ok(outputs)
+    }
+
+    fn flush_group(&self, _: GroupId) -> io::Result<bool> {
+        if self.bug != Bug::FlushOfGroupDoesNothing {
+            self.flush()?;
+        }
+        Ok(true)
+    }
+
+    fn flush_before_stop(&self) -> io::Result<()> {
+        self.flush()?;
+        if self.bug == Bug::StopStoresAppliedAlone {
+            self.stored.lock().values_mut().for_each(|row| row.1 = 0);
+        }
+        Ok(())
     }
 
     fn flush(&self) -> io::Result<()> {
-        if self.bug != Bug::FlushDoesNothing {
-            self.stored.lock().clone_from(&self.memory.lock());
+        let memory = self.memory.lock();
+        if self.bug != Bug::FlushDoesNothing && !self.is_crashed.load(SeqCst) {
+            self.stored.lock().clone_from(&memory);
         }
+        self.flushes.fetch_add(1, SeqCst);
         Ok(())
     }
 
@@ -113,11 +209,14 @@ impl StateMachine for Sums {
 
     fn snapshot(&self, group: GroupId) -> Result<Box<dyn SnapshotView>, StateError<io::Error>> {
         let (bug, frozen, live) = (self.bug, look(self, group), Arc::clone(&self.memory));
-        Ok(Box::new(View(Box::new(move || match bug {
-            Bug::ViewIsLive => Ok(row(&live, group).1),
-            Bug::ViewFails => Err(io::Error::other("cannot encode")),
-            _ => Ok(frozen),
-        }))))
+        Ok(Box::new(View(
+            bug,
+            Box::new(move || match bug {
+                Bug::ViewIsLive => Ok(row(&live, group).1),
+                Bug::ViewFails => Err(io::Error::other("cannot encode")),
+                _ => Ok(frozen),
+            }),
+        )))
     }
 
     fn restore(
@@ -128,14 +227,26 @@ impl StateMachine for Sums {
         from: &mut dyn SnapshotIn,
     ) -> Result<(), RestoreError<io::Error>> {
         let mut bytes = [0; 8];
-        from.read_exact(&mut bytes)?;
+        if self.bug == Bug::FailedRestoreKeepsItsIndex {
+            self.memory.lock().entry(group).or_default().0 = index;
+        }
+        match (from.read_exact(&mut bytes), self.bug) {
+            (Ok(()), _) | (_, Bug::RestoreIgnoresItsReader) => {}
+            (Err(error), Bug::RestoreBlamesTheMachine) => return Err(RestoreError::Machine(error)),
+            (Err(error), _) => return Err(error.into()),
+        }
         let mut sum = bytes.as_slice().get_u64_le();
         match self.bug {
             Bug::RestoreMerges => sum += look(self, group),
             Bug::RestoreFails => from.read_exact(&mut bytes)?,
+            Bug::RestoreKeepsNewerState => sum = sum.max(look(self, group)),
+            Bug::RestoreClearsOtherGroups => self.memory.lock().clear(),
             _ => {}
         }
         self.memory.lock().insert(group, (index, sum));
+        if self.bug == Bug::RestoreIsNotStored {
+            return Ok(());
+        }
         Ok(self.flush()?)
     }
 
@@ -145,7 +256,17 @@ impl StateMachine for Sums {
     }
 
     fn remove(&self, group: GroupId) -> Result<(), StateError<io::Error>> {
-        self.memory.lock().remove(&group);
+        let mut memory = self.memory.lock();
+        match (memory.remove(&group), self.bug) {
+            (None, Bug::RemovalOfUnknownGroupFails) => {
+                return Err(GroupError::Damaged("no such table".to_owned()).into());
+            }
+            (Some((_, sum)), Bug::RemovalKeepsTheState) => {
+                memory.insert(group, (Index::ZERO, sum));
+            }
+            (_, Bug::RemovalClearsOtherGroups) => memory.clear(),
+            _ => {}
+        }
         if self.bug != Bug::RemovalIsNotStored {
             self.stored.lock().remove(&group);
         }
@@ -200,6 +321,7 @@ fn simulate_names_the_broken_rule() {
         (Bug::StoresStateAlone, Rule::Applied, "after a start"),
         (Bug::FlushDoesNothing, Rule::Durability, "was durable"),
         (Bug::PanicsAtItsOwnCommand, Rule::NoFailure, "timer"),
+        (Bug::FailsAtEmptyCommand, Rule::NoFailure, "no opcode"),
     ] {
         let failure = first_failure(bug);
         assert_eq!(failure.rule, rule, "{bug:?}: {failure}");
@@ -253,9 +375,31 @@ fn check_state_machine_names_the_broken_rule() {
         (Bug::StoresStateAlone, "after a restart"),
         (Bug::FlushDoesNothing, "what was flushed"),
         (Bug::RemovalIsNotStored, "a removed group is back"),
+        (Bug::RandomOutput, "other outputs"),
+        (Bug::ViewFails, "`write_to` succeeds"),
+        (Bug::RestoreFails, "`restore` accepts"),
+        (Bug::UnknownGroupHasAnIndex, "an unknown group"),
+        (Bug::OmitsAnOutput, "one output for each entry"),
+        (Bug::OutputDependsOnOtherGroups, "other outputs"),
+        (Bug::ExecutesConfigurationChanges, "a configuration change"),
+        (Bug::FailsAtEmptyCommand, "no opcode"),
+        (Bug::FailsAtGroupZero, "group zero"),
+        (Bug::FailsAtOverlap, "overlapping calls fail"),
+        (Bug::FlushStoresAPartOfAnEntry, "a flush during `apply`"),
+        (Bug::ViewIgnoresItsWriter, "its writer has failed"),
+        (Bug::RestoreKeepsNewerState, "that of its moment"),
+        (Bug::RestoreClearsOtherGroups, "has changed another group"),
+        (Bug::RestoreIsNotStored, "what was restored"),
+        (Bug::RestoreIgnoresItsReader, "its reader's failure"),
+        (Bug::RestoreBlamesTheMachine, "its reader's failure"),
+        (Bug::FailedRestoreKeepsItsIndex, "a failed `restore` leaves"),
+        (Bug::FlushOfGroupDoesNothing, "flushed by `flush_group`"),
+        (Bug::StopStoresAppliedAlone, "another state after a restart"),
+        (Bug::RemovalOfUnknownGroupFails, "for an unknown group"),
+        (Bug::RemovalKeepsTheState, "a removed group is not empty"),
+        (Bug::RemovalClearsOtherGroups, "has changed another group"),
     ] {
-        let panic = std::panic::catch_unwind(|| check(bug)).expect_err(rule);
-        let text = panic.downcast_ref::<String>().unwrap();
+        let text = multiraft_tests_seeds::caught(|| check(bug)).expect_err(rule);
         assert!(text.contains(rule), "{bug:?}: {text}");
     }
 }

@@ -26,7 +26,7 @@ use super::oracle::{Oracle, Replica};
 use super::process::{Disks, Process};
 use super::recorder::Recorder;
 use super::simulation::{Report, Rule, Simulation, Violation};
-use crate::node::membership;
+use crate::groups::membership;
 
 /// The id of each node's data directory. It is constant, because disks are never replaced.
 const INCARNATION: u64 = 1;
@@ -35,6 +35,8 @@ const TICK: Duration = Duration::from_millis(100);
 const TURNS: u32 = 4;
 /// Ticks between two calls of [`StateMachine::on_time`], in which a leader's state machine may propose commands of its own.
 const ON_TIME_TICKS: u32 = 5;
+/// Ticks between two empty commands, which a state machine must accept.
+const EMPTY_COMMAND_TICKS: u32 = 50;
 /// Ticks before the first fault, for the first elections.
 const WARM_UP_TICKS: u32 = 40;
 /// Ticks in which all replicas must catch up after the last fault.
@@ -193,12 +195,16 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    /// Submits up to two client commands, and periodically the commands of [`StateMachine::on_time`].
+    /// Submits up to two client commands, and periodically an empty command and the commands of [`StateMachine::on_time`].
     fn propose(&mut self) {
         for _ in 0..self.fault_rng.random_range(0..=2) {
             let Replica { node, group } = self.random_replica();
             let command = (self.subject.workload)(group, self.fault_rng.random());
             self.push(node, proposal((group, command)));
+        }
+        if self.tick.is_multiple_of(EMPTY_COMMAND_TICKS) {
+            let Replica { node, group } = self.random_replica();
+            self.push(node, proposal((group, Bytes::new())));
         }
         if !self.tick.is_multiple_of(ON_TIME_TICKS) {
             return;

@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use bytes::Bytes;
+use multiraft_engine::host::panic_message;
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::GroupId;
 
@@ -127,7 +128,7 @@ impl Debug for Failure {
 ///
 /// - `open` opens the state machine in a directory. It is called again after each crash.
 /// - `inspect` returns the state of a group, or a digest of it. It is called after every entry, and may assert your invariants.
-/// - `workload` makes a command for a group from a random number.
+/// - `workload` makes a command for a group from a random number. The simulation adds a few empty commands.
 ///
 /// A separate instance of your state machine, the reference, applies the committed entries one by one, without faults. Each replica's
 /// outputs must equal those of the reference. The replica's state must also equal the reference's after every batch, restore and
@@ -138,7 +139,7 @@ impl Debug for Failure {
 /// - It cannot detect a missing `fsync` in your state machine. The directory that `open` gets is on the real disk, and a simulated
 ///   crash only drops the state machine without a flush.
 /// - A seed does not repeat a run exactly if the state machine has threads or clocks of its own.
-/// - Memberships do not change.
+/// - Memberships do not change, and no calls overlap. [`check_state_machine`](super::check_state_machine) covers both.
 ///
 /// ```
 /// # use multiraft::{InMemory, State};
@@ -186,10 +187,7 @@ where
     let mut report = Report::default();
     let run = AssertUnwindSafe(|| Cluster::new(simulation, subject, &mut report).run());
     let outcome = catch_unwind(run).unwrap_or_else(|panic| {
-        let text = match panic.downcast_ref::<String>() {
-            Some(text) => text.as_str(),
-            None => panic.downcast_ref().copied().unwrap_or("no message"),
-        };
+        let text = panic_message(&*panic);
         Err((Rule::NoFailure, format!("a panic: {text}")))
     });
     match outcome {
