@@ -208,10 +208,10 @@ fn hostile_lengths_are_refused_at_the_header() {
 }
 
 #[test]
-fn offers_of_nothing_are_refused() {
-    for offer in [offer_of(&[1], 0, 7), offer_of(&[1], 4, 0)] {
-        assert!(wire::decode(wire::encode(&Frame::Offer(offer))).is_err());
-    }
+fn an_offer_needs_an_entry_and_may_be_of_group_zero() {
+    let decode = |offer| wire::decode(wire::encode(&Frame::Offer(offer)));
+    assert!(decode(offer_of(&[1], 4, 0)).is_err());
+    assert!(decode(offer_of(&[1], 0, 7)).is_ok());
 }
 
 #[test]

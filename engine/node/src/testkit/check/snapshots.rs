@@ -97,10 +97,10 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         let (snapshot, _) = self.save_late(self.entries.len());
         let index = Index(self.entries.len() as u64);
         for max_bytes in failure_offsets(&snapshot) {
-            let Opened { machine, .. } = &self.open_new();
+            let opened = self.open_new();
+            let machine = &opened.machine;
             catch_up(machine, GROUP, &self.entries[..2]);
-            let position = || (applied(machine, GROUP), (self.inspect)(machine, GROUP));
-            let before = position();
+            let (old_index, old_state) = (applied(machine, GROUP), (self.inspect)(machine, GROUP));
             let mut reader = snapshot.failing_reader(max_bytes);
             let result = machine.restore(GROUP, index, TERM, &mut reader);
             if !reader.has_failed() {
@@ -113,11 +113,16 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
                 ),
                 "`restore` must return its reader's failure as `RestoreError::Snapshot`: {result:?}"
             );
-            let after = position();
-            assert!(
-                after == before || (after.0, &after.1) == (Index::ZERO, &expected.empty_state),
-                "a failed `restore` leaves neither the previous state nor an empty one: {after:?}"
-            );
+            // An emptied group may refuse reads until its next restore, so only a restart shows whether it is empty.
+            let violation = "a failed `restore` leaves neither the previous state nor an empty one";
+            if applied(machine, GROUP) != Index::ZERO {
+                assert_eq!(applied(machine, GROUP), old_index, "{violation}");
+                self.assert_state(machine, GROUP, &old_state, violation);
+            }
+            machine.flush().expect("`flush` succeeds");
+            let Opened { machine, .. } = &self.restart(opened);
+            catch_up(machine, GROUP, &self.entries);
+            self.assert_state(machine, GROUP, &expected.state, violation);
         }
     }
 }
