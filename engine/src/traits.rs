@@ -163,6 +163,10 @@ pub trait Log: Send + Sync + 'static {
         self.room() != Room::Full
     }
 
+    /// Measures the disk's free space for [`Self::room`], because other files may have filled it since the log's last write. May block.
+    #[doc(hidden)]
+    fn measure_room(&self) {}
+
     /// Whether a few small entries still fit into the reserved space of a full disk. The engine asks this only for the groups that hold
     /// the cluster's metadata.
     #[doc(hidden)]

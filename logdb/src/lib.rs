@@ -309,6 +309,10 @@ impl Log for LogDb {
         }
     }
 
+    fn measure_room(&self) {
+        self.shared.reserve.refresh_space();
+    }
+
     /// Whether a few small entries of the cluster's metadata group still fit, even if `room` reports a full disk.
     ///
     /// Such entries may use the disk space that ordinary entries must leave free, which is the "reserve" of the method's name.

@@ -90,7 +90,7 @@ impl Options {
     /// Checks the limits stated at each field.
     ///
     /// # Errors
-    /// [`Error::Options`] names the first option out of range.
+    /// `Error::Options` names the first option out of range.
     pub fn validate(&self) -> Result<(), Error> {
         let in_range = (MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&self.segment_bytes);
         if !in_range || !self.segment_bytes.is_multiple_of(PAGE_BYTES) {

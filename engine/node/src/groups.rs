@@ -151,7 +151,10 @@ impl<M: StateMachine> Node<M> {
         }
     }
 
-    /// Removes this node from a group, and returns when its replica is deleted.
+    /// Removes this node from a group, and returns when its replica is deleted. A repeated call succeeds.
+    ///
+    /// If [`StateMachine::remove`] fails for this group, the call still succeeds and the node logs an error. The next start deletes that
+    /// state, and until then the group cannot be joined again.
     ///
     /// The call waits for a quorum without a time limit, so wrap it in a timeout.
     ///

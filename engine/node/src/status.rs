@@ -27,7 +27,8 @@ pub struct Status {
     pub applied: Index,
     /// Whether this node is a new member that still waits for the group's state.
     pub is_joining: bool,
-    /// The reason why this replica does not serve. The node repairs a damaged replica by itself.
+    /// The reason why this replica does not serve. The node repairs a damaged replica by itself, from its own snapshot or from a
+    /// healthy peer. A group stops while all its replicas are damaged. A restart forgets the damage, and asks the state machine again.
     pub failure: Option<GroupError>,
 }
 

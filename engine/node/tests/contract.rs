@@ -383,3 +383,82 @@ async fn no_setting_and_no_member_is_dropped() {
     }
     until_ok(async || node.propose(1, "x").await).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_damaged_leader_yields_to_a_follower_that_no_longer_needs_its_snapshot() {
+    let (site, disks) = (Site::new(), [(); 2].map(|()| Rows::default()));
+    let is_requested = Arc::new(AtomicBool::new(false));
+    let start = async |id: u32| {
+        let is_requested = Arc::clone(&is_requested);
+        let machine = Counts::open(&disks[id as usize - 1]).hooked(move |call| match call {
+            Call::Write(_) if id == 1 => {
+                is_requested.store(true, SeqCst);
+                Err(io::Error::other("no snapshot"))
+            }
+            _ => Ok(()),
+        });
+        let builder = site.builder(id).configure(|config| {
+            (config.snapshot_entries, config.retain_entries) = (1, 0);
+        });
+        let node = builder.start(machine).await.unwrap();
+        node.create(1, site.members(2)).await.unwrap();
+        node
+    };
+    let (leader, follower) = (start(1).await, start(2).await);
+    lead(&leader, 1, 1).await;
+    for node in [&leader, &follower] {
+        let is_compacted = async || {
+            write(node, 1).await;
+            node.status(1).await.unwrap().first > Index(1)
+        };
+        until(is_compacted).await;
+    }
+    follower
+        .host()
+        .report_damage(GroupId(1), "a false alarm".into());
+    until(async || is_requested.load(SeqCst)).await;
+    leader
+        .host()
+        .report_damage(GroupId(1), "real damage".into());
+    // The restart is quick, so the leader stays in its term, with the follower's request.
+    drop(follower);
+    let follower = start(2).await;
+    write(&follower, 1).await;
+    assert_eq!(read(&leader, 1).await, read(&follower, 1).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_node_disconnects_so_that_no_peer_waits_for_it() {
+    let site = Site::new();
+    let machine = |id| {
+        Counts::new().hooked(move |call| match call {
+            Call::Entry(_, entry) if id == 1 && entry.payload == "y" => panic!("a fault"),
+            _ => Ok(()),
+        })
+    };
+    let nodes = site.start(3, &[1], machine).await;
+    lead(&nodes[1], 1, 1).await;
+    let mut events = nodes[1].events();
+    until_ok(async || nodes[1].propose(1, "y").await).await;
+    let is_lost = |event| matches!(event, Event::Disconnected { node: 1, .. }).then_some(());
+    next_event(&mut events, is_lost).await;
+    write(&nodes[1], 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_free_space_refuses_commands() {
+    let site = Site::new();
+    let node = site.start(1, &[1], |_| Counts::new()).await.remove(0);
+    let (_, count) = write(&node, 1).await;
+    node.shut_down().await.unwrap();
+    let builder = site
+        .builder(1)
+        .configure_log(|options| options.min_free_bytes = u64::MAX);
+    let node = builder.start(Counts::new()).await.unwrap();
+    let refused = node.propose(1, "x").await;
+    assert!(
+        matches!(refused, Err(ProposeError::DiskFull)),
+        "{refused:?}"
+    );
+    assert_eq!(read(&node, 1).await, count);
+}

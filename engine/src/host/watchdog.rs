@@ -1,4 +1,5 @@
-//! The watchdog thread: transfers the node's leaderships while it is stalled or its disk is full.
+//! The watchdog thread: transfers the node's leaderships while it is stalled or its disk is full. It also measures the free space, and
+//! disconnects a node that has failed.
 //!
 //! The rules of [`crate::outage`] decide when. They bound the rate of transfers, because all nodes may have the same problem. The storage
 //! node runs those rules itself, with its knowledge of the peers' health, and has no watchdog.
@@ -31,10 +32,15 @@ impl<M: StateMachine> Host<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// The body of the watchdog thread. Returns when the host stops.
+    /// The body of the watchdog thread. Returns when the host stops or has failed.
     fn run_watchdog(&self) {
         let (mut leadership, mut last_fault, mut attempt) = (Leadership::default(), None, 0);
         while !self.stopping.load(Ordering::Acquire) {
+            if self.failure.fence().is_some() {
+                // The peers then elect other leaders at once, and no forwarded command waits for this node until its timeout.
+                return self.parts.transport.shut_down();
+            }
+            self.parts.log.measure_room();
             let fault = self.fault();
             if std::mem::replace(&mut last_fault, fault) != fault {
                 log_change(fault);
@@ -60,12 +66,10 @@ impl<M: StateMachine> Inner<M> {
     }
 
     fn fault(&self) -> Option<Fault> {
-        if self.failure.fence().is_some() {
-            Some(Fault::Failed)
-        } else if !self.parts.log.has_room() {
-            Some(Fault::Full)
-        } else {
+        if self.parts.log.has_room() {
             self.is_stuck().then_some(Fault::Stuck)
+        } else {
+            Some(Fault::Full)
         }
     }
 
@@ -103,7 +107,7 @@ fn log_change(fault: Option<Fault>) {
     match fault {
         Some(Fault::Full) => tracing::warn!("the log's disk is full: this node accepts no entries"),
         Some(Fault::Stuck) => tracing::warn!("a log write or a call of the state machine hangs"),
-        Some(Fault::Failed) => {} // the failure has its own line
+        Some(Fault::Failed) => {} // a failure ends the watchdog, and has its own line
         None => tracing::info!("this node accepts and applies entries again"),
     }
 }

@@ -77,6 +77,8 @@ pub struct Progress {
     pub wanted: Wanted,
     /// `Some(index)` if the peer has requested a snapshot that covers `index`. It lacks usable data, although its log may be intact.
     pub state_missing: Option<Index>,
+    /// Whether the peer has made or repeated that request since the last call of `expire_snapshot_request`.
+    is_request_recent: bool,
     /// Whether the peer's disk is full. An empty append probes it after each heartbeat.
     is_disk_full: bool,
     /// Whether the peer has declined a snapshot since it last accepted entries. A peer declines by acknowledging index 0.
@@ -115,6 +117,7 @@ impl Progress {
             reachability: Reachability::Reachable,
             wanted: Wanted::Nothing,
             state_missing: None,
+            is_request_recent: false,
             is_disk_full: false,
             has_declined_snapshot: false,
             expects_stale_request: false,

@@ -200,6 +200,24 @@ impl Group {
             .collect()
     }
 
+    /// Makes a leader that cannot apply forget the snapshot requests that were not repeated for an election timeout. A peer that needs
+    /// a snapshot asks at each heartbeat. Without this rule:
+    ///
+    /// 1. A follower requests a snapshot, and the leader loses its own state before it has made one.
+    /// 2. The follower gets its state back, by a restart or from its own snapshot.
+    /// 3. The leader still holds the request, so it sends that follower no entries and never transfers to it. The group stops.
+    pub(in crate::raft) fn expire_snapshot_requests(&mut self) {
+        let (cannot_apply, period) = (self.cannot_apply(), self.limits.election_ticks);
+        if let Role::Leader(leader) = &mut self.role
+            && cannot_apply
+            && leader.ticks.is_multiple_of(period.into())
+        {
+            for (_, peer) in &mut leader.peers {
+                peer.expire_snapshot_request();
+            }
+        }
+    }
+
     /// Transfers the leadership of a leader that cannot apply, as soon as a follower can take over.
     pub(in crate::raft) fn transfer_if_unable_to_apply(&mut self) {
         let Role::Leader(leader) = &self.role else {

@@ -67,6 +67,7 @@ impl Group {
             self.maybe_commit(); // the lease may have just ended, and no other input may come to trigger the commit
         }
         // The leader's other periodic work, which the modules of these methods describe.
+        self.expire_snapshot_requests();
         self.prune_term_marks();
         self.record_incarnations();
         self.maybe_leave_joint();

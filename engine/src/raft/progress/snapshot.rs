@@ -80,10 +80,18 @@ impl Progress {
         }
         if !matches!(self.state, ProgressState::Snapshot(_)) {
             self.state_missing = Some(from);
+            self.is_request_recent = true;
             if from == Index::ZERO {
                 self.matched = Index::ZERO;
                 self.paused = false; // this request is a joining replica's response to a probe, so the wait for that response ends
             }
+            self.schedule(Wanted::Append);
+        }
+    }
+
+    /// Drops the peer's request for a snapshot, unless the peer has repeated it since the last call.
+    pub(in crate::raft) fn expire_snapshot_request(&mut self) {
+        if !std::mem::take(&mut self.is_request_recent) && self.state_missing.take().is_some() {
             self.schedule(Wanted::Append);
         }
     }
