@@ -176,7 +176,7 @@ async fn a_panic_in_the_last_flush_reaches_the_caller_and_frees_the_directory() 
     let stopped = tokio::spawn(async move { handle.shut_down().await }).await;
     assert!(stopped.unwrap_err().is_panic());
     site.builder(1).start(Counts::new()).await.unwrap();
-    drop(node);
+    node.shut_down().await.unwrap(); // another flush would panic again
 }
 
 /// Ends a hang when the test ends, so that the node can stop.
@@ -233,7 +233,7 @@ async fn a_rejected_snapshot_halts_the_replica_until_a_later_attempt_succeeds() 
         Ok(())
     });
     let joiner = site.builder(3).start(machine).await.unwrap();
-    let mut events = joiner.events();
+    let (mut events, begin) = (joiner.events(), std::time::Instant::now());
     let (handle, members) = (joiner.clone(), site.members(3));
     let joining = tokio::spawn(async move { handle.join(1, members).await });
 
@@ -245,7 +245,6 @@ async fn a_rejected_snapshot_halts_the_replica_until_a_later_attempt_succeeds() 
     assert!(reason.ends_with("an unknown version"), "{reason}");
     assert!(joiner.status(1).await.unwrap().failure.is_some());
     // A round has three attempts, and then a pause of at least 8 s. Ongoing writes must not shorten it.
-    let begin = std::time::Instant::now();
     while attempts.load(SeqCst) < 4 {
         write(&nodes[0], 1).await;
         for node in &nodes {
@@ -256,7 +255,7 @@ async fn a_rejected_snapshot_halts_the_replica_until_a_later_attempt_succeeds() 
             "no further round"
         );
     }
-    assert!(begin.elapsed() > Duration::from_secs(1), "no pause");
+    assert!(begin.elapsed() > Duration::from_secs(4), "no pause");
 
     accepts.store(true, SeqCst);
     patiently(joining).await.unwrap().unwrap();

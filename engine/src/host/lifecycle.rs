@@ -3,7 +3,7 @@
 //! The start creates the *shards* (the event loops that run the groups), restores the stored groups on them, and spawns the threads. The
 //! shutdown closes the queues of those threads, joins them, and flushes the state machine.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Instant;
@@ -130,7 +130,11 @@ impl<M: StateMachine> Host<M> {
         if self.inner.failure.is_state_in_doubt() {
             return self.inner.failure.take_machine_error().map_or(Ok(()), Err);
         }
-        self.inner.parts.machine.flush_before_stop()
+        let flush = AssertUnwindSafe(|| self.inner.parts.machine.flush_before_stop());
+        catch_unwind(flush).unwrap_or_else(|payload| {
+            self.inner.on_thread_panic(Thread::Caller, &*payload); // a repeated call must not flush again
+            resume_unwind(payload)
+        })
     }
 }
 
