@@ -355,7 +355,8 @@ impl Chooser {
             | Kind::Replace
             | Kind::RestartInChange
             | Kind::RestartInCampaign
-            | Kind::RestartInLease => self.begin_plan(rng, world, kind),
+            | Kind::RestartInLease
+            | Kind::OldMessage => self.begin_plan(rng, world, kind),
             Kind::Move => Step::At(node, Act::Move),
             Kind::FailDisk => Step::At(node, Act::FailDisk),
             Kind::Damage => Step::At(node, pick(rng, &DAMAGES)),
@@ -393,6 +394,10 @@ impl Chooser {
                 plans::restart_in_campaign(world, leader, peer)
             }
             (Kind::RestartInLease, Some(peer)) => plans::restart_in_lease(world, leader, peer),
+            (Kind::OldMessage, Some(peer)) if one_in(rng, 2) => {
+                plans::repeat_old_append(leader, peer)
+            }
+            (Kind::OldMessage, Some(peer)) => plans::read_in_old_term(world, leader, peer),
             _ => plans::settle(rng, world),
         };
         self.plan = plan.into();

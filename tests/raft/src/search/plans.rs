@@ -169,6 +169,38 @@ pub fn restart_in_lease(world: &World, leader: Node, follower: Node) -> Vec<Move
     plan
 }
 
+/// A follower restarts with an uncommitted entry. An append from before its commit index then arrives again.
+pub fn repeat_old_append(leader: Node, follower: Node) -> Vec<Move> {
+    let (append, propose) = (
+        Address::oldest(leader, follower, "AppendEntries"),
+        at(leader, Act::Propose),
+    );
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    plan.extend([Move::Delay(append.name), propose, DRAIN]);
+    plan.push(Move::Take(Step::Message(Fate::Repeat, append)));
+    plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
+    plan.extend([Move::Lose("AppendEntriesResponse"), propose, DRAIN]);
+    plan.push(at(follower, Act::Restart));
+    plan.push(Move::Take(Step::Message(Fate::Deliver, append.copy())));
+    plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
+    plan
+}
+
+/// A leader is elected again while a follower is cut off. That follower then reads, still in the earlier term.
+pub fn read_in_old_term(world: &World, leader: Node, follower: Node) -> Vec<Move> {
+    let others = world.setup.all() - Nodes::of(leader) - Nodes::of(follower);
+    let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
+    plan.extend([Move::Isolate(Nodes::of(follower)), at(leader, Act::Restart)]);
+    plan.extend(forget(others, leader));
+    plan.extend([DRAIN, at(leader, Act::Timeout), DRAIN]);
+    plan.extend([
+        Move::Isolate(Nodes::default()),
+        at(follower, Act::Read),
+        DRAIN,
+    ]);
+    plan
+}
+
 /// A leader logs the removal of a member, and restarts before the commit. It leads again or recovers the group, while its read of
 /// that change is under way.
 pub fn restart_in_change(

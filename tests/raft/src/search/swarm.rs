@@ -44,6 +44,7 @@ pub enum Kind {
     RestartInChange,
     RestartInCampaign,
     RestartInLease,
+    OldMessage,
     Move,
     FailDisk,
     Damage,
@@ -51,7 +52,7 @@ pub enum Kind {
 }
 
 /// Each kind, its largest weight, and the runs of which one has it.
-const KINDS: [(Kind, usize, usize); 35] = [
+const KINDS: [(Kind, usize, usize); 36] = [
     (Kind::Timeout, 8, 1),
     (Kind::Heartbeat, 16, 1),
     (Kind::Ticks, 16, 2),
@@ -83,6 +84,7 @@ const KINDS: [(Kind, usize, usize); 35] = [
     (Kind::RestartInChange, 8, 6),
     (Kind::RestartInCampaign, 8, 8),
     (Kind::RestartInLease, 8, 3),
+    (Kind::OldMessage, 8, 16),
     (Kind::Move, 16, 1),
     (Kind::FailDisk, 2, 12),
     (Kind::Damage, 4, 6),
