@@ -153,11 +153,10 @@ impl Judge {
         if disk.term < term || (disk.term == term && !is_stored) {
             return Rule::Acknowledgement.broken(format!("n{node} acknowledges entry {last} of the leader of term {term}, but its disk lacks that entry or term"));
         }
-        // An entry of an earlier term may differ from the leader's, unless it is committed or an append has matched it.
+        // A follower knows that an entry equals the leader's only if it is committed, or if an append has matched it.
         let record = &self.records[node];
         // The judge does not follow the commit index of a replica that waits for its export.
-        let is_unmatched = last > record.offered.max(record.memory.commit) && !record.is_set_aside;
-        if entry < Some(term) && is_unmatched {
+        if last > record.offered.max(record.memory.commit) && !record.is_set_aside {
             return Rule::Acknowledgement.broken(format!("n{node} acknowledges entry {last} to the leader of term {term}, although no append has matched that entry"));
         }
         if let Some(leadership) = self.leaderships.get_mut(term) {
