@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
+use std::vec::Drain;
 
 use bytes::Bytes;
 use multiraft_engine::block::lists;
@@ -14,13 +15,22 @@ use multiraft_engine::raft::message::Message;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::histogram::Histogram;
 
-use crate::codec::Item;
+use crate::codec::{Item, weight};
 use crate::error::Error;
+use crate::fragments::{Fragmenter, LONG_FRAME_BYTES};
 use crate::frame::FrameBuilder;
+use crate::queue::Lane;
 use crate::stream::Writer;
 
 /// A block of log entries below this size is copied into its frame. That costs less than a separate buffer in the vectored write.
 const COPY_BELOW_BYTES: usize = 1 << 10;
+
+/// How a frame travels.
+#[derive(Clone, Copy)]
+enum Cutting {
+    Whole,
+    Fragments,
+}
 
 /// Encodes and writes frames. A thread must lock the writer before it takes messages from the send queue, so they keep their order.
 pub(crate) struct FrameWriter {
@@ -30,6 +40,8 @@ pub(crate) struct FrameWriter {
     builder: FrameBuilder,
     /// The encoded bytes that the socket has not accepted yet.
     unwritten: VecDeque<Bytes>,
+    /// The rest of a long frame. `None` if the peer's protocol version has no fragments.
+    fragmenter: Option<Fragmenter>,
     /// The error from a sending thread's write, which the connection's task will report.
     failure: Option<Error>,
     frames_sent: Counter,
@@ -42,6 +54,7 @@ pub(crate) struct FrameWriter {
 impl FrameWriter {
     pub fn new(
         writer: Writer,
+        fragmenter: Option<Fragmenter>,
         frames_sent: Counter,
         bytes_sent: Counter,
         heartbeats_per_frame: Histogram,
@@ -51,6 +64,7 @@ impl FrameWriter {
             items: Vec::new(),
             builder: FrameBuilder::default(),
             unwritten: VecDeque::new(),
+            fragmenter,
             failure: None,
             frames_sent,
             bytes_sent,
@@ -61,7 +75,24 @@ impl FrameWriter {
 
     /// Whether all earlier frames have been written without an error.
     pub fn is_flushed(&self) -> bool {
-        self.unwritten.is_empty() && self.failure.is_none()
+        self.unwritten.is_empty() && self.failure.is_none() && !self.has_long_frame()
+    }
+
+    /// Whether a long frame has further fragments. Only control messages may be encoded meanwhile.
+    pub fn has_long_frame(&self) -> bool {
+        self.fragmenter.as_ref().is_some_and(|it| !it.is_empty())
+    }
+
+    /// Queues the next fragment of the long frame behind the encoded frames, and writes as much as the socket accepts at once.
+    pub fn send_fragment(&mut self) {
+        if let Some(fragmenter) = &mut self.fragmenter {
+            fragmenter.cut(&mut self.unwritten);
+        }
+        if !self.flush_now()
+            && let Some(fragmenter) = &mut self.fragmenter
+        {
+            fragmenter.on_blocked();
+        }
     }
 
     /// Encodes the messages in `self.items`, almost always as one frame. It writes nothing: the next flush does that.
@@ -73,13 +104,35 @@ impl FrameWriter {
         if items.is_empty() {
             self.builder = FrameBuilder::default(); // an idle connection keeps no buffers
             lists::release_if_idle();
-            return self.finish_frame();
+            return self.finish_frame(Cutting::Whole);
         }
-        for item in items.drain(..) {
+        if let Some(first_data) = self.start_of_long_data(&items) {
+            self.encode(items.drain(..first_data), Cutting::Whole, &on_oversized);
+            self.encode(items.drain(..), Cutting::Fragments, &on_oversized);
+        } else {
+            self.encode(items.drain(..), Cutting::Whole, &on_oversized);
+        }
+        self.items = items; // keeps the buffer's capacity
+    }
+
+    /// Returns the position of the first data message, if the data messages must travel in fragments. They follow the control messages.
+    fn start_of_long_data(&self, items: &[Item]) -> Option<usize> {
+        self.fragmenter.as_ref()?;
+        let first_data = items.partition_point(|item| Lane::of(&item.message) == Lane::Control);
+        let mut bytes = 0;
+        let is_long = items[first_data..].iter().any(|item| {
+            bytes += weight(&item.message);
+            bytes > LONG_FRAME_BYTES
+        });
+        is_long.then_some(first_data)
+    }
+
+    fn encode(&mut self, items: Drain<Item>, cutting: Cutting, on_oversized: &impl Fn(&Item)) {
+        for item in items {
             if !self.try_add(&item) {
                 // The message does not fit into the current frame, so it is tried again in an empty one.
                 if !self.builder.is_empty() {
-                    self.finish_frame();
+                    self.finish_frame(cutting);
                 }
                 if !self.try_add(&item) {
                     on_oversized(&item);
@@ -90,9 +143,8 @@ impl FrameWriter {
             }
         }
         if !self.builder.is_empty() {
-            self.finish_frame();
+            self.finish_frame(cutting);
         }
-        self.items = items; // keeps the buffer's capacity
     }
 
     /// Adds a message to the current frame, and returns false if it does not fit.
@@ -104,7 +156,7 @@ impl FrameWriter {
     }
 
     /// Completes the current frame, and queues its bytes for the next flush. An empty frame is a ping.
-    fn finish_frame(&mut self) {
+    fn finish_frame(&mut self, cutting: Cutting) {
         if self.heartbeats_in_frame > 0 {
             let heartbeats = std::mem::take(&mut self.heartbeats_in_frame);
             self.heartbeats_per_frame.observe(heartbeats.into());
@@ -112,11 +164,14 @@ impl FrameWriter {
         self.frames_sent.inc();
         self.builder.drain(COPY_BELOW_BYTES, |piece| {
             self.bytes_sent.inc_by(piece.len() as u64);
-            self.unwritten.push_back(piece);
+            match (cutting, &mut self.fragmenter) {
+                (Cutting::Fragments, Some(fragmenter)) => fragmenter.push(piece),
+                (Cutting::Whole, _) | (_, None) => self.unwritten.push_back(piece),
+            }
         });
     }
 
-    /// Writes all encoded frames. This is cancel-safe: dropping the future loses no bytes.
+    /// Writes all encoded frames, except the rest of a long one. This is cancel-safe: dropping the future loses no bytes.
     pub async fn flush(&mut self) -> Result<(), Error> {
         match self.failure.take() {
             Some(error) => Err(error),

@@ -61,6 +61,7 @@
 //! 6. Inquiries, and process ids.
 //! 7. A directory id after each process id. The hello of an inquiry may also name node 0 as its receiver, which matches any node.
 //! 8. Each end of a connection for messages sends a frame at least every 200 ms.
+//! 9. A long frame travels in fragments, which control messages overtake (`fragments`).
 #![cfg_attr(
     not(test),
     deny(clippy::indexing_slicing, clippy::expect_used, clippy::panic)
@@ -87,7 +88,7 @@ pub(crate) use hello::{Hello, read};
 pub(crate) use peer_data::to_dialable;
 
 const MAJOR: u16 = 2;
-const MINOR: u16 = 8;
+const MINOR: u16 = 9;
 /// The receiver's id (`to`) in the hello of an inquiry that any node may answer.
 const ANY_NODE: u32 = 0;
 /// The acceptor sends this value instead of its process id to refuse a dialler whose twin is already connected.
@@ -111,6 +112,8 @@ const PROCESS_SINCE_MINOR: u16 = 6;
 const DIRECTORY_SINCE_MINOR: u16 = 7;
 /// The first minor version in which both ends send a frame at least every 200 ms.
 pub(crate) const FREQUENT_PINGS_SINCE_MINOR: u16 = 8;
+/// The first minor version with fragments.
+pub(crate) const FRAGMENTS_SINCE_MINOR: u16 = 9;
 
 /// The data that a peer sends about itself in the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -57,8 +57,8 @@ pub struct Link {
     pub(crate) traffic: Arc<Traffic>,
     /// The metric for the number of heartbeats in each sent frame, which all links share.
     pub(crate) heartbeats_per_frame: Histogram,
-    /// The number of frames received from the peer.
-    pub(crate) received_frames: AtomicU64,
+    /// The number of reads that have returned bytes from the peer.
+    pub(crate) reads: AtomicU64,
     state: Mutex<State>,
     /// Wakes all tasks that wait for a change of `state`.
     changed: Notify,
@@ -115,7 +115,7 @@ impl Link {
             label: label(node),
             traffic: Arc::default(),
             heartbeats_per_frame: Histogram::new([]),
-            received_frames: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
             state: Mutex::default(),
             changed: Notify::new(),
         }
@@ -138,11 +138,11 @@ impl Link {
         state.connection.as_ref()?.peer.client_address.clone()
     }
 
-    /// Returns the number of received frames, by which the engine detects a silent peer. A peer normally sends a frame at least every
+    /// Returns the number of reads, by which the engine detects a silent peer. A peer normally sends a frame at least every
     /// 200 ms. Returns `None` if the peer's protocol version (`minor`) is too old for that, or if the peer is not connected.
     pub(crate) fn liveness_counter(&self) -> Option<u64> {
         let pings_frequently =
             self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
-        pings_frequently.then(|| self.received_frames.load(Ordering::Relaxed))
+        pings_frequently.then(|| self.reads.load(Ordering::Relaxed))
     }
 }

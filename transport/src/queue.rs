@@ -7,7 +7,7 @@
 //! A *witness* is a voter without data, so its snapshot is only a message. Snapshot files use separate connections.
 //!
 //! The writer takes about one *frame* (a batch of messages) from the queue at a time. The control lane keeps its order, and
-//! overtakes the data lane, so a slow link delays a heartbeat by at most one frame. A single lane would allow this sequence:
+//! overtakes the data lane, even within a long frame (`fragments.rs`). A single lane would allow this sequence:
 //!
 //! 1. Eight groups catch up, and 64 MiB of appends are queued.
 //! 2. A link of 100 Mbit/s needs 5 s for them.
@@ -193,13 +193,7 @@ impl Queue {
 
     /// Like [`Self::take`], but appends the messages to `taken`.
     pub(crate) fn take_into(&mut self, taken: &mut Vec<Item>, frame_bytes: usize) {
-        let mut total = 0;
-        while total < frame_bytes
-            && let Some((item, bytes)) = self.control.pop()
-        {
-            total += bytes;
-            taken.push(item);
-        }
+        let mut total = self.take_control(taken, frame_bytes);
         let small_popped_before = self.small.popped;
         let mut next_fits = true; // the first small message is taken even if the frame is full
         while next_fits && let Some((item, bytes)) = self.small.pop() {
@@ -224,6 +218,18 @@ impl Queue {
             backlog_total += bytes;
             taken.push(item);
         }
+    }
+
+    /// Appends control messages of about `frame_bytes` to `taken`, and returns their size.
+    pub(crate) fn take_control(&mut self, taken: &mut Vec<Item>, frame_bytes: usize) -> usize {
+        let mut total = 0;
+        while total < frame_bytes
+            && let Some((item, bytes)) = self.control.pop()
+        {
+            total += bytes;
+            taken.push(item);
+        }
+        total
     }
 
     /// Frees the memory that a burst has left unused.

@@ -30,7 +30,7 @@ use crate::socket;
 /// The limit for unsent bytes in the kernel's socket buffer. A Raft heartbeat cannot overtake those bytes, so they must be few. By
 /// default the kernel buffers up to 4 MiB, which take 3 s to send on a link of 10 Mbit/s.
 #[cfg(target_os = "linux")]
-const UNSENT_BYTES: u32 = 256 << 10;
+const UNSENT_BYTES: u32 = 64 << 10;
 /// The size of the read buffer below TLS. Without it, TLS reads only 4 KiB with each system call.
 const READ_BYTES: usize = 64 << 10;
 

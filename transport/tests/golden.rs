@@ -23,7 +23,7 @@ const FILES: [&str; 3] = [
     include_str!("golden/snapshots.txt"),
 ];
 /// The version that this node speaks.
-const OWN: &str = "2.8";
+const OWN: &str = "2.9";
 
 fn find(name: &str) -> Option<Vec<u8>> {
     let mut lines = FILES.iter().flat_map(|file| file.lines());
@@ -162,7 +162,7 @@ async fn delivers_messages(stream: &mut TcpStream, node: &End) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_accepts_each_kind_of_connection_from_each_version() {
-    for version in ["2.5", "2.6", "2.7", "2.8"] {
+    for version in ["2.5", "2.6", "2.7", "2.8", "2.9"] {
         let (one, two) = (node(1, PATIENCE).await, node(2, PATIENCE).await);
         let call = async |node: &End, kind, played| {
             let mut stream = TcpStream::connect(node.transport.local_addr())
@@ -197,7 +197,7 @@ async fn a_node_accepts_each_kind_of_connection_from_each_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_dials_each_kind_of_connection_to_each_version() {
-    for version in ["2.5", "2.6", "2.7", "2.8"] {
+    for version in ["2.5", "2.6", "2.7", "2.8", "2.9"] {
         let called = async |node: &End, kind, played| {
             let place = Place::new().await;
             node.transport.set_peer(id(played), vec![local(place.port)]);

@@ -139,7 +139,7 @@ async fn a_lower_id_without_introductions_is_called_again_and_found_when_it_dial
     two.transport.set_peer(id(1), vec![local(one.port)]);
     drop(one.called().await); // a failure like any other
     let ours = Hello {
-        minor: 8,
+        minor: 9,
         from: 2,
         to: 1,
         kind: INTRODUCTION,

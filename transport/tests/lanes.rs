@@ -1,5 +1,6 @@
 //! What leaves first, and what never leaves: queues and frames towards one peer.
 
+use crate::support::messages::frame;
 use crate::support::node::{End, end, local};
 use crate::support::raw::{Hello, MESSAGES, call, told};
 use crate::support::{PATIENCE, Seen, id};
@@ -154,4 +155,108 @@ async fn large_proposals_of_many_clients_do_not_break_the_connection() {
     wait_values(&one, 1);
     let oversized = &two.transport.metrics().oversized;
     assert_eq!(oversized.get_or_create(&label(id(1))).get(), 1);
+}
+
+/// Connects as node 1 of the present version.
+async fn call_with_fragments(five: &End) -> TcpStream {
+    let hello = Hello {
+        minor: 9,
+        from: 1,
+        to: 5,
+        kind: MESSAGES,
+    };
+    let mut stream = call(five, hello).await;
+    let ids = [7_u64.to_le_bytes(), 0_u64.to_le_bytes()].concat();
+    let greeting = [ids, told(b"", 1), told(b"", 0)].concat();
+    stream.write_all(&greeting).await.unwrap();
+    stream.read_exact(&mut [0; 16]).await.unwrap();
+    introduce::read(&mut stream).await.unwrap();
+    assert!(matches!(five.next(), Seen::Connection(..)));
+    stream
+}
+
+/// Reads a frame or a fragment. Returns whether it is a fragment, and its bytes; those of a frame include its header.
+async fn read_piece(stream: &mut TcpStream) -> (bool, Vec<u8>) {
+    let mut header = [0; HEADER_BYTES];
+    stream.read_exact(&mut header).await.unwrap();
+    let field = |at: usize| u32::from_le_bytes(header[at..at + 4].try_into().unwrap()) as usize;
+    let mut body = vec![0; field(0) + field(4)];
+    stream.read_exact(&mut body).await.unwrap();
+    let is_fragment = field(12) == 2;
+    let header = if is_fragment { &[][..] } else { &header };
+    (is_fragment, [header, &body].concat())
+}
+
+fn messages_of(frame: &[u8]) -> Vec<Message> {
+    let (header, body) = frame.split_first_chunk().unwrap();
+    let items = decode_body(decode_header(header).unwrap(), Bytes::copy_from_slice(body));
+    items.unwrap().into_iter().map(|it| it.message).collect()
+}
+
+fn fragment(bytes: &[u8]) -> Vec<u8> {
+    let length = (bytes.len() as u64).to_le_bytes();
+    let (crc, marker) = (crc32fast::hash(&length), 2_u32);
+    [
+        &length[..],
+        &crc.to_le_bytes(),
+        &marker.to_le_bytes(),
+        bytes,
+    ]
+    .concat()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_heartbeat_overtakes_the_rest_of_one_long_frame() {
+    let five = end(5, |config| config.silence_timeout = PATIENCE).await;
+    let mut slow = call_with_fragments(&five).await;
+    let long = propose(5, 1, 0, 7);
+    five.transport.send(vec![long.clone()]);
+    let (mut frame, mut is_overtaken): (Vec<u8>, _) = (Vec::new(), false);
+    while frame.len() < 7 * VALUE_BYTES || decode_whole_length(&frame) > frame.len() {
+        let (is_fragment, bytes) = read_piece(&mut slow).await;
+        if !is_fragment {
+            is_overtaken |= messages_of(&bytes).iter().any(is_heartbeat);
+            continue;
+        }
+        if frame.is_empty() {
+            five.transport.send(vec![heartbeat(5, 1)]);
+        }
+        frame.extend(bytes);
+    }
+    assert!(is_overtaken);
+    assert_eq!(messages_of(&frame), [long.message]);
+}
+
+fn decode_whole_length(frame: &[u8]) -> usize {
+    let header = decode_header(frame.first_chunk().unwrap()).unwrap();
+    HEADER_BYTES + header.meta_bytes + header.block_bytes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fragments_count_as_life_and_frames_between_them_arrive_first() {
+    let five = end(5, |config| config.silence_timeout = PATIENCE).await;
+    let mut one = call_with_fragments(&five).await;
+    let (long, short) = (propose(1, 5, 0, 1), heartbeat(1, 5));
+    let two_frames = frame(&[long.clone().into()]).repeat(2);
+    let (first, rest) = two_frames.split_at(5);
+    let pulses = five.transport.pulses();
+    one.write_all(&fragment(first)).await.unwrap();
+    let has_pulsed = async {
+        while five.transport.pulses() == pulses {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, has_pulsed).await.unwrap();
+    one.write_all(&frame(&[short.clone().into()]))
+        .await
+        .unwrap();
+    for part in rest.chunks(300_000) {
+        one.write_all(&fragment(part)).await.unwrap();
+    }
+    for want in [&short, &long, &long] {
+        let Seen::Messages(envelopes) = five.next() else {
+            panic!("the connection did not hold");
+        };
+        assert!(envelopes.iter().map(|it| &it.message).eq([&want.message]));
+    }
 }

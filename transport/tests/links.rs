@@ -198,7 +198,7 @@ async fn a_dialler_says_where_it_listens_only_to_who_understands_it() {
     one.transport.set_peer(id(2), vec![local(two.port)]);
     for minor in [0, 1, 2, 3] {
         let (mut stream, hello) = two.called().await;
-        assert_eq!(hello.minor, 8);
+        assert_eq!(hello.minor, 9);
         stream.write_all(&hello.answer(minor)).await.unwrap();
         if minor >= 2 {
             let told = introduce::read(&mut stream).await.unwrap();

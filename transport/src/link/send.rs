@@ -150,7 +150,7 @@ impl Link {
         if let Some((mut frame_writer, wake_task)) = direct_write {
             frame_writer.encode_items(|item| self.on_oversized(item));
             // The connection's task writes whatever the socket does not accept at once.
-            if !frame_writer.flush_now() {
+            if !frame_writer.flush_now() || frame_writer.has_long_frame() {
                 wake_task.notify_one();
             }
         }
@@ -192,6 +192,15 @@ impl Link {
         }
         connection.update_queue_gauge();
         Ok(TakenItems::Messages)
+    }
+
+    /// Puts only control messages into the caller's empty buffer `items`. They overtake the rest of a long frame.
+    pub(crate) fn take_control(&self, generation: u64, items: &mut Vec<Item>) -> Result<(), Error> {
+        let mut state = self.state.lock();
+        let connection = state.connection_of(generation);
+        let connection = connection.ok_or(Error::Replaced(self.node))?;
+        (connection.queue).take_control(items, self.common.config.frame_bytes);
+        Ok(())
     }
 
     /// Lets sending threads write directly to the connection of this generation.

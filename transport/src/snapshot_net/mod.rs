@@ -35,8 +35,8 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use crate::connection::fill;
 use crate::error::Error;
+use crate::frame_reader::fill;
 use crate::link::{Common, Link};
 use crate::metrics::label;
 use crate::slots::Slots;

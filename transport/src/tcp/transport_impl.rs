@@ -41,7 +41,7 @@ impl Transport for TcpTransport {
         )
     }
 
-    // A peer's *pulse* is a counter that changes with every frame from that peer, so that the engine can detect a silent peer.
+    // A peer's *pulse* is a counter that changes whenever bytes from that peer arrive, so that the engine can detect a silent peer.
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         self.shared.links.liveness_counters()
     }
