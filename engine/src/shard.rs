@@ -39,6 +39,7 @@ mod pacing;
 mod peer_budget;
 mod peer_silence;
 mod postponed;
+mod probation;
 mod recovery;
 mod refill;
 mod rejoining;

@@ -313,7 +313,7 @@ pub trait Transport: Send + Sync + 'static {
     }
 
     /// Returns a liveness counter for each connected peer that sends a frame (messages or a ping) in every [`PULSE_PERIOD`]. The
-    /// counter changes with every frame, so an unchanged counter reveals a silent peer.
+    /// counter changes whenever bytes arrive, so an unchanged counter reveals a silent peer.
     #[doc(hidden)]
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         BTreeMap::new()

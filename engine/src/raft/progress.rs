@@ -100,6 +100,7 @@ pub struct Progress {
     paused: bool,
     /// The last index and the size of each append in flight.
     inflight: SmallQueue<(Index, usize)>,
+    /// The sum of those sizes. In `Probe`, the size of the probe.
     inflight_bytes: usize,
 }
 

@@ -31,6 +31,8 @@ pub(super) struct ElectionTimer {
     pub is_leader_down: bool,
     /// Whether this replica campaigns at once in a new group. That holds for the group's preferred leader, until it has led.
     pub campaigns_first: bool,
+    /// Whether this replica has stepped down without a leadership transfer, and its caller has not asked about that yet.
+    pub has_unplanned_step_down: bool,
 }
 
 impl Group {

@@ -120,8 +120,8 @@ impl<P, R> Shard<P, R> {
         // unasked, as at a shutdown. The leaderships from `node` may be offered from here on, because `node` may restart and lead again.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
+            replica.fail_forwarded(turn, node);
             if replica.raft.configuration().contains(node) {
-                replica.fail_forwarded(turn, node); // fails the proposals that were forwarded to `node`
                 replica.step(turn, Input::PeerDown(node));
             }
         }

@@ -19,6 +19,7 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use super::probation::Probation;
 use crate::types::{GroupId, NodeId};
 
 /// The value 1 in the fixed-point arithmetic of `LeaderBalance::fair_share`. It is divisible by every number of voters up to 16.
@@ -74,6 +75,7 @@ pub(super) struct LeaderBalance {
     round: u64,
     /// The last round in which the counts, or the set of groups that may be offered, have changed.
     last_change_round: u64,
+    pub probation: Probation,
 }
 
 impl LeaderBalance {

@@ -11,7 +11,7 @@
 //! - A node above its limit sends other voters **offers** of some leaderships (`offer_leaderships`). A voter accepts an offer by
 //!   sending a request.
 //!
-//! Setting `lead_again_ticks` to 0 disables both ways.
+//! Setting `lead_again_ticks` to 0 disables both ways. A node that was deposed uses neither during its [probation](super::probation).
 //!
 //! Balancing must not undo a transfer that had another cause, such as an operator's command, a shutdown or a failing disk. Suppose
 //! that node A hands a group to node B for such a cause. B has received that leadership **unrequested**, and does not offer it to
@@ -36,12 +36,13 @@ use parking_lot::Mutex;
 
 use super::Shard;
 use super::leader_balance::{LeadableGroup, LeaderBalance};
+use super::probation::Observation;
 use super::replica::Replica;
 use super::turn::Turn;
 use crate::raft::effects::Input;
 use crate::raft::message::{Envelope, Message};
 use crate::traits::Room;
-use crate::types::GroupId;
+use crate::types::{GroupId, NodeId};
 
 /// The maximum number of leadership requests in one tick. Each transfer leaves its group without a leader for a moment.
 const MAX_REQUESTS_PER_TICK: usize = 32;
@@ -74,6 +75,16 @@ impl<P, R> Replica<P, R> {
         let keeps_request = is_scheduled && self.raft.should_request_leadership();
         if !keeps_request {
             self.reschedule_leadership_request(turn, /* attempts */ 0);
+        }
+    }
+
+    /// Puts the node on probation if `leader` has replaced this replica without a transfer. A leader that has lost its vote had to go.
+    pub(super) fn check_deposition(&mut self, turn: &Turn<P, R>, leader: NodeId) {
+        let node = self.raft.node();
+        let is_deposed = self.raft.take_unplanned_step_down() && leader != node;
+        if is_deposed && self.raft.configuration().may_lead(node) {
+            let probation = &mut turn.leader_balance.lock().probation;
+            probation.on_deposed(turn.config.lead_again_ticks);
         }
     }
 
@@ -114,7 +125,10 @@ impl<P, R> Replica<P, R> {
             // The sender is not the leader, so this is a notice or a request. Either shows that the sender is willing to lead again,
             // so the unrequested leaderships that came from it may be offered.
             leader_balance.allow_offers_from(envelope.from);
-        } else if self.accepts_offers(turn) && leader_balance.is_below_limit() {
+        } else if self.accepts_offers(turn)
+            && leader_balance.is_below_limit()
+            && !(leader_balance.probation).is_active(turn.config.lead_again_ticks)
+        {
             // The sender is the leader, so this is an offer. The replica accepts it by sending a request.
             leader_balance.record_request(self.group);
             self.raft.request_leadership();
@@ -190,10 +204,33 @@ impl<P, R> Shard<P, R> {
         }
     }
 
+    /// Returns whether the node is on probation. Shard 0 first advances the probation by this tick.
+    fn tick_probation(&self) -> bool {
+        let turn = &self.turn;
+        let first_ticks = turn.config.lead_again_ticks;
+        let probation = &mut turn.leader_balance.lock().probation;
+        if self.id == 0 {
+            let observed = Observation {
+                now: turn.now,
+                hears_peers: turn.silence.hears_peers(),
+            };
+            probation.on_tick(observed, first_ticks, turn.limits.election_ticks);
+        }
+        probation.is_active(first_ticks)
+    }
+
+    /// Forgets the node's probations, as a long time without faults would.
+    #[cfg(feature = "scenarios")]
+    #[doc(hidden)]
+    pub fn forget_probations(&mut self) {
+        self.turn.leader_balance.lock().probation = super::probation::Probation::default();
+    }
+
     /// Sends the leadership requests that are due.
     pub(super) fn request_leaderships(&mut self) {
+        let is_on_probation = self.tick_probation();
         let Self { groups, turn, .. } = self;
-        if turn.leadership_requests.is_suspended {
+        if turn.leadership_requests.is_suspended || is_on_probation {
             return;
         }
         for _ in 0..MAX_REQUESTS_PER_TICK {

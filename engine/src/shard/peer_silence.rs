@@ -2,7 +2,8 @@
 //!
 //! An idle group sends no heartbeats, and its followers suspend their election timers (`raft/extensions/quiescence.rs`). Such a
 //! follower relies on this module to detect a dead leader. Connected nodes send each other a frame at least every [`PULSE_PERIOD`],
-//! if only a ping. The count of frames received from a live peer therefore keeps rising. The transport calls these counts "pulses".
+//! if only a ping. The transport counts its reads from each peer, and calls these counts "pulses". A live peer's count keeps rising,
+//! even while one long frame arrives.
 //!
 //! Silence is measured in ticks of the Raft timer. However long this process is paused, the pause counts as one tick. A node
 //! therefore does not mistake its own pause for the silence of its peers.
@@ -16,10 +17,10 @@ use crate::types::NodeId;
 /// A peer counts as silent only when it has missed this many pings, however short the election timeout is.
 const MIN_MISSED_PINGS: u32 = 3;
 
-/// The last change of a peer's count of received frames.
+/// The last change of a peer's count of reads.
 #[derive(Debug)]
 struct Activity {
-    frames: u64,
+    reads: u64,
     tick: u64,
 }
 
@@ -30,8 +31,15 @@ pub(super) struct SilenceDetector {
     pub silent: Vec<NodeId>,
 }
 
+impl SilenceDetector {
+    /// Whether any connected peer is not silent.
+    pub(super) fn hears_peers(&self) -> bool {
+        self.silent.len() < self.last_activity.len()
+    }
+}
+
 impl<P, R> Shard<P, R> {
-    /// Updates the silent peers from each peer's count of received frames ([`crate::traits::Transport::pulses`]). Call it once
+    /// Updates the silent peers from each peer's count of reads ([`crate::traits::Transport::pulses`]). Call it once
     /// before each tick.
     #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
@@ -46,11 +54,11 @@ impl<P, R> Shard<P, R> {
             silent,
         } = &mut turn.silence;
         // A peer whose count has changed is dropped here, and inserted again below with the current tick.
-        last_activity.retain(|node, activity| pulses.get(node) == Some(&activity.frames));
+        last_activity.retain(|node, activity| pulses.get(node) == Some(&activity.reads));
         silent.clear();
-        for (&node, &frames) in pulses {
+        for (&node, &reads) in pulses {
             let activity = last_activity.entry(node).or_insert(Activity {
-                frames,
+                reads,
                 tick: turn.ticks,
             });
             if u128::from(turn.ticks - activity.tick) >= timeout_ticks {

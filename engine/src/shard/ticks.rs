@@ -251,6 +251,7 @@ impl<P, R> Replica<P, R> {
         if self.has_overdue_read(turn.ticks) {
             self.retry_reads();
         }
+        self.fail_forwarded_to_silent(turn);
         self.mark_dirty(turn); // makes the shard collect the core's output
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use multiraft_engine::config::Config;
-use multiraft_engine::error::ReadError;
+use multiraft_engine::error::{ProposeError, ReadError};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::shard::{ApplyTask, GroupStatus, Shard, ShardInput, TurnEffects};
 use multiraft_engine::snapshot::{SnapshotDone, SnapshotSending, Travelling};
@@ -77,6 +77,8 @@ pub struct Driven {
     pub for_shards: Vec<Input>,
     /// Reads that nobody will answer.
     pub lost_reads: Vec<u64>,
+    /// The errors of the failed proposals.
+    pub refused: Vec<ProposeError>,
     /// States that a machine that keeps its own is to flush, up to which entry.
     pub flushing: Vec<(GroupId, Index)>,
     /// The flushes were to delete the snapshot files before this index.
@@ -115,6 +117,7 @@ impl Driven {
             detached: Vec::new(),
             for_shards: Vec::new(),
             lost_reads: Vec::new(),
+            refused: Vec::new(),
             flushing: Vec::new(),
             deleted_before: Index::ZERO,
             fetched: (0, 0),
@@ -169,6 +172,7 @@ impl Driven {
             }
             self.last_read = result.ok();
         }
+        (self.refused).extend(effects.refused.into_iter().map(|(_, error)| error));
         for answer in effects.answers {
             answer.deliver();
         }

@@ -11,6 +11,7 @@ mod borrowing;
 mod deaths;
 mod discard;
 mod driven;
+mod forwarding;
 mod founding;
 mod imports;
 mod inline;

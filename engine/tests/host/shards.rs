@@ -159,9 +159,16 @@ fn a_node_that_gives_way_asks_for_no_group() {
 
 /// Seen in simulation: the pause after its last request outlived its leadership.
 #[test]
-fn a_preferred_leader_that_loses_its_place_again_asks_as_soon_as_at_first() {
+fn a_preferred_leader_that_loses_its_place_again_asks_after_its_probation() {
     let mut nodes = resting_pair(1);
-    for _ in 0..4 {
+    let transfer = ShardInput::TransferLeadership(GroupId(1), id(1));
+    nodes[1].inbox.push(transfer);
+    pass(&mut nodes, 5);
+    nodes[1].inbox.push(ShardInput::LeadAgain);
+    pass(&mut nodes, Config::new(id(2)).lead_again_ticks + 5);
+    // Only a relapse makes the node wait longer.
+    for factor in [1, 2, 4] {
+        assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
         let term = nodes[0].status()[0].term;
         let usurp = Envelope {
             group: GroupId(1),
@@ -172,9 +179,9 @@ fn a_preferred_leader_that_loses_its_place_again_asks_as_soon_as_at_first() {
             message: Message::TimeoutNow,
         };
         nodes[0].inbox.push(ShardInput::Messages(vec![usurp]));
-        pass(&mut nodes, 5);
+        pass(&mut nodes, factor * Config::new(id(2)).lead_again_ticks - 5);
         assert_eq!(nodes[0].status()[0].role, RoleName::Leader);
-        pass(&mut nodes, Config::new(id(2)).lead_again_ticks);
+        pass(&mut nodes, 10);
         assert_eq!(nodes[1].status()[0].role, RoleName::Leader);
     }
 }

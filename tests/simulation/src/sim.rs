@@ -29,6 +29,7 @@
 //! | After the faults end | Each group serves a write and a read within ten election timeouts, and converges to its initial membership. Only nodes whose log failed are restarted. |
 //! | After every second wipe | A bootstrapped replica regains its role without an operator. |
 //! | With long quiescence, in half of the seeds | No replica stays quiesced under a stale leader. A connected quorum elects a leader within ten election timeouts without any client. All replicas end under the preferred leader. |
+//! | In a quarter of those seeds | A node that stalls eight times gets its leaderships back at most three times. |
 
 mod client;
 mod dice;

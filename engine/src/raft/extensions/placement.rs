@@ -51,6 +51,11 @@ impl Group {
         self.transferred_away_in != Term::ZERO
     }
 
+    /// Returns whether this replica has stepped down without a transfer since the last call.
+    pub(crate) fn take_unplanned_step_down(&mut self) -> bool {
+        std::mem::take(&mut self.election.has_unplanned_step_down)
+    }
+
     /// Offers the leadership to a random voter that may lead. No offer is made while any such voter is unreachable, because the
     /// remaining nodes must then lead more groups than usual.
     pub(crate) fn offer_leadership(&mut self) {

@@ -39,9 +39,9 @@ impl Group {
         // replica records the term of the transfer in `transferred_away_in`. Two kinds of transfer are not recorded:
         // - The target has made such a request itself (`preferred_transferee` is set).
         // - This replica has had to give up the leadership, because it cannot apply entries.
-        let has_transferred_leadership = leader.timeout_now_sent
-            && leader.transferee.is_some()
-            && leader.preferred_transferee.is_none();
+        let is_transfer = leader.timeout_now_sent && leader.transferee.is_some();
+        let has_transferred_leadership = is_transfer && leader.preferred_transferee.is_none();
+        self.election.has_unplanned_step_down = !is_transfer;
         for reader in leader.reads.take_all() {
             self.respond_to_read(reader, Err(Refusal::NoLeader));
         }

@@ -10,6 +10,14 @@ use super::reachability::Reachability;
 use super::{Progress, ProgressState, Wanted};
 use crate::types::Index;
 
+/// A probe of at least this size is repeated without its entries. The response to the empty probe shows whether they have arrived.
+/// Repeating them would flood a slow link:
+///
+/// 1. A probe of 1 MB takes two seconds, and heartbeats overtake it.
+/// 2. The response to each heartbeat causes another probe.
+/// 3. Twenty copies delay all later appends.
+const LARGE_PROBE_BYTES: usize = 32 << 10;
+
 /// The limits for the appends in flight to one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Window {
@@ -27,7 +35,9 @@ impl Progress {
 
     /// Whether the peer may be sent entries. An empty append is not subject to this limit.
     pub(crate) fn can_send_entries(&self, window: Window) -> bool {
-        !self.is_disk_full && !self.is_full(window)
+        let has_large_probe =
+            self.state == ProgressState::Probe && self.inflight_bytes >= LARGE_PROBE_BYTES;
+        !self.is_disk_full && !self.is_full(window) && !has_large_probe
     }
 
     /// Whether the window is full.
@@ -47,7 +57,10 @@ impl Progress {
         self.sent_commit = commit;
         match self.state {
             // A probe with entries pauses further appends until its response. An empty probe does so only if the peer's disk is full.
-            ProgressState::Probe => self.paused |= last.is_some() || self.is_disk_full,
+            ProgressState::Probe => {
+                self.paused |= last.is_some() || self.is_disk_full;
+                self.inflight_bytes = self.inflight_bytes.max(bytes);
+            }
             ProgressState::Replicate => {
                 if let Some(last) = last {
                     self.next = last.next();
@@ -126,6 +139,7 @@ impl Progress {
         self.next = prev.min(hint.next()).max(self.matched.next());
         self.lower_sent_commit();
         self.paused = false;
+        self.inflight_bytes = 0;
         true
     }
 

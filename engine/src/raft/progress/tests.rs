@@ -50,6 +50,20 @@ fn a_new_leader_probes_from_its_end_and_a_newcomer_counts_as_alive() {
 }
 
 #[test]
+fn a_large_probe_is_repeated_without_its_entries_until_the_peer_responds() {
+    for (bytes, repeats_entries) in [(10, true), (1_000_000, false)] {
+        let mut peer = Progress::new(Index(5));
+        peer.on_sent(Some(Index(6)), bytes, Index(0), WINDOW);
+        peer.on_heartbeat_response(Index(6));
+        assert!(!peer.is_paused());
+        assert_eq!(peer.can_send_entries(WINDOW), repeats_entries);
+        let mut accepting = peer.clone();
+        assert!(accepting.on_accepted(Index(5), FIRST) && accepting.can_send_entries(WINDOW));
+        assert!(peer.on_rejected(Index(5), Index(3)) && peer.can_send_entries(WINDOW));
+    }
+}
+
+#[test]
 fn what_is_wanted_only_grows_until_it_is_told() {
     let mut peer = Progress::new(Index(5));
     for (asked, wanted) in [

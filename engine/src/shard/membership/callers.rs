@@ -16,12 +16,14 @@ use crate::raft::membership::Membership;
 use crate::shard::replica::Replica;
 use crate::shard::turn::Turn;
 use crate::shard::{AdminResponse, MembershipReply, Shard};
-use crate::types::{GroupId, Index, Term};
+use crate::types::{GroupId, Index, NodeId, Term};
 
 /// A caller that waits for a change whose log index is not known yet.
 pub(in crate::shard) struct ProposedChange {
     /// The tick in which the request arrived.
     pub requested_at: u64,
+    /// The leader that the replica knew at that time.
+    pub sent_to: Option<NodeId>,
     pub reply: MembershipReply,
 }
 
@@ -86,11 +88,12 @@ impl<P, R> Replica<P, R> {
         change: ConfChange,
         reply: MembershipReply,
     ) {
-        let request = turn.next_request_number();
+        let (request, sent_to) = (turn.next_request_number(), self.raft.leader());
         self.transitions().proposed_changes.insert(
             request,
             ProposedChange {
                 requested_at: turn.ticks,
+                sent_to,
                 reply,
             },
         );

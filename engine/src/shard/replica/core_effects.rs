@@ -162,7 +162,8 @@ impl<P, R> Replica<P, R> {
     fn on_leader_updated(&mut self, turn: &mut Turn<P, R>, term: Term, leader: Option<NodeId>) {
         // The node keeps track of the groups that it leads, in order to spread the leaders evenly.
         self.update_leader_balance(turn);
-        if leader.is_some() {
+        if let Some(leader) = leader {
+            self.check_deposition(turn, leader);
             self.retry_reads_at_new_leader(turn);
             self.update_leadership_request(turn);
         }

@@ -18,6 +18,7 @@ use crate::shard::replica::Replica;
 use crate::shard::run_queue::Step;
 use crate::shard::turn::Turn;
 use crate::shard::{AdminResponse, ApplyTask, Shard};
+use crate::small_queue::SmallQueue;
 use crate::traits::Room;
 use crate::types::{GroupId, Index, NodeId, Term};
 
@@ -26,6 +27,8 @@ pub(in crate::shard) struct Proposal<P> {
     request: u64,
     /// The tick in which the proposal arrived.
     pub requested_at: u64,
+    /// The leader that the replica knew at that time, or else its own node.
+    sent_to: NodeId,
     waiter: P,
 }
 
@@ -44,6 +47,7 @@ impl<P, R> Replica<P, R> {
         self.proposals.push_back(Proposal {
             request,
             requested_at: turn.ticks,
+            sent_to: self.raft.leader().unwrap_or(self.raft.node()),
             waiter,
         });
         let bytes = payload.len();
@@ -112,6 +116,7 @@ impl<P, R> Replica<P, R> {
                 } else if let Some(ProposedChange {
                     requested_at,
                     reply,
+                    ..
                 }) = self.transitions().proposed_changes.remove(&request)
                 {
                     let appended = AppendedChange::new(reply, requested_at, term);
@@ -179,11 +184,46 @@ impl<P, R> Replica<P, R> {
             .extend(old.map(|proposal| (proposal.waiter, ProposeError::Unknown)));
     }
 
-    /// Handles the end of the connection to `node`. If that is the leader, all waiting proposals were forwarded to it, and their
-    /// responses are lost. They fail with an unknown outcome.
+    /// Handles the end of the connection to `node`. The responses to all requests that were forwarded to it are lost.
     pub(in crate::shard) fn fail_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
-        if self.raft.leader() == Some(node) {
-            self.fail_proposals(turn, u64::MAX); // all of them, whenever they arrived
+        // A proposal that this replica has held back as a leader goes to the present leader, whatever its `sent_to` says.
+        let (own, is_leader) = (self.raft.node(), self.raft.leader() == Some(node));
+        self.fail_requests_sent_to(turn, |to| to == node || (is_leader && to == own));
+    }
+
+    /// Fails the requests that were forwarded to a former leader whose node is silent. Their callers could otherwise wait until the
+    /// connection ends, although the group has a new leader.
+    ///
+    /// A change of leader alone is no reason. After a transfer, the former leader refuses such a request, which can then be repeated.
+    pub(in crate::shard) fn fail_forwarded_to_silent(&mut self, turn: &mut Turn<P, R>) {
+        if let Some(leader) = self.raft.leader()
+            && !turn.silence.silent.is_empty()
+        {
+            let silent = std::mem::take(&mut turn.silence.silent);
+            self.fail_requests_sent_to(turn, |to| to != leader && silent.contains(&to));
+            turn.silence.silent = silent;
+        }
+    }
+
+    /// Fails the proposals and membership changes that wait for a response from a node that `is_lost` selects. Their outcome is unknown.
+    fn fail_requests_sent_to(&mut self, turn: &mut Turn<P, R>, is_lost: impl Fn(NodeId) -> bool) {
+        let is_unanswered = |proposal: &Proposal<P>| is_lost(proposal.sent_to);
+        if self.proposals.iter().any(is_unanswered) {
+            let proposals = std::mem::take(&mut self.proposals).into_iter();
+            let (lost, others): (SmallQueue<_>, _) = proposals.partition(is_unanswered);
+            self.proposals = others;
+            let waiters = lost.into_iter().map(|proposal| proposal.waiter);
+            (turn.out.refused).extend(waiters.map(|waiter| (waiter, ProposeError::Unknown)));
+        }
+        if let Some(transitions) = &mut self.transitions {
+            let changes = std::mem::take(&mut transitions.proposed_changes);
+            for (request, change) in changes {
+                if change.sent_to.is_some_and(&is_lost) {
+                    turn.respond(change.into_response());
+                } else {
+                    transitions.proposed_changes.insert(request, change);
+                }
+            }
         }
     }
 }

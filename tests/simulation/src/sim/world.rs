@@ -4,6 +4,7 @@ mod asking;
 mod bootstrap;
 mod chaos;
 mod enrolment;
+mod flapping;
 mod halts;
 mod import;
 mod joining;

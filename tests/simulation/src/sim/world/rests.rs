@@ -240,6 +240,9 @@ impl World {
                 self.agree_soon();
             }
         }
+        if self.rng.random_ratio(1, 4) {
+            self.flap();
+        }
     }
 
     /// Each group comes to a moment in which this holds.

@@ -107,6 +107,7 @@ impl World {
 
     /// All replicas agree, under the preferred leader.
     pub(super) fn agree_soon(&mut self) {
+        self.forget_probations();
         let start = self.tick;
         let (mut progress, mut since) = (Vec::new(), start);
         loop {
