@@ -105,7 +105,11 @@ pub(crate) fn open(
     options.read(true).write(true).create(true).truncate(false);
     let path = dir.join(LOCK);
     let file = options.mode(0o600).open(&path);
-    let lock = lock(file.map_err(Error::io("opening LOCK"))?, dir)?;
+    let lock = lock(
+        file.map_err(Error::io("opening LOCK"))?,
+        dir,
+        File::try_lock,
+    )?;
     let (incarnation, origin) = match read_identity(dir)? {
         Some(found) => (
             check_identity(dir, &found, identity)?,
@@ -122,8 +126,15 @@ pub(crate) fn open(
 /// Locks a stopped node's directory without changing it. Returns the lock, the identity and the incarnation.
 pub(crate) fn open_existing(dir: &Path) -> Result<(DirectoryLock, Identity, u64), Error> {
     let not_a_log = || Error::NotALog { dir: dir.into() };
-    let file = File::open(dir.join(LOCK)).map_err(|_| not_a_log())?;
-    let lock = lock(file, dir)?;
+    // NFS gives an exclusive lock only on a file that is open for writing. A tool that may only read gets a shared lock, which also keeps
+    // a node out.
+    let path = dir.join(LOCK);
+    let lock = if let Ok(file) = OpenOptions::new().read(true).write(true).open(&path) {
+        lock(file, dir, File::try_lock)?
+    } else {
+        let file = File::open(&path).map_err(|_| not_a_log())?;
+        lock(file, dir, File::try_lock_shared)?
+    };
     let found = read_identity(dir)?.ok_or_else(not_a_log)?;
     let identity = Identity {
         cluster_id: found.cluster_id,
@@ -174,8 +185,12 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     File::open(parent)?.sync_all()
 }
 
-fn lock(file: File, dir: &Path) -> Result<DirectoryLock, Error> {
-    match file.try_lock() {
+fn lock(
+    file: File,
+    dir: &Path,
+    try_lock: fn(&File) -> Result<(), TryLockError>,
+) -> Result<DirectoryLock, Error> {
+    match try_lock(&file) {
         Ok(()) => Ok(DirectoryLock { file }),
         Err(TryLockError::WouldBlock) => {
             let path = dir.join(LOCK);

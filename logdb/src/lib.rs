@@ -45,6 +45,9 @@
 //! Full segments are read through memory maps (`map`, the only module with `unsafe`), and the active segment with positional
 //! reads. Either way, each block is verified against its checksum.
 
+#[cfg(not(target_os = "linux"))]
+compile_error!("multiraft builds only on Linux: use a Linux container or virtual machine");
+
 mod background;
 mod batch;
 mod buffer;

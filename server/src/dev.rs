@@ -178,7 +178,7 @@ fn progress_bar(groups: u64) -> ProgressBar {
 /// Whether a running node holds the lock of the log in this data directory.
 fn is_log_locked(node_dir: &Path) -> bool {
     let lock = File::open(node_dir.join("log").join("LOCK"));
-    lock.is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)))
+    lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 /// Returns the nodes' folders in `data_dir`. Other entries are ignored.
