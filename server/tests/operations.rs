@@ -138,6 +138,24 @@ fn a_backup_in_s3_outlasts_an_outage_and_starts_an_etcd() {
 }
 
 #[test]
+#[ignore = "needs Python 3.11, curl and SeaweedFS"]
+fn a_backup_outlasts_the_unusual_responses_of_s3_servers() {
+    passes("backup_s3_faults");
+}
+
+#[test]
+#[ignore = "needs Python 3.11 and root"]
+fn a_cluster_is_well_after_each_remedy() {
+    passes("remedies");
+}
+
+#[test]
+#[ignore = "needs Python 3.11, Debian, qemu, busybox and kmod"]
+fn a_node_follows_the_memory_limits_of_cgroup_v2() {
+    passes("cgroup_v2");
+}
+
+#[test]
 #[ignore = "needs Python 3.11, openssl and curl"]
 fn the_program_stands_in_for_etcd() {
     passes("drop_in");

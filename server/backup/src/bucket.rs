@@ -3,6 +3,8 @@
 //! The calls block. The main caller is `Archive`, which represents the objects of one cluster.
 
 mod location;
+mod probe;
+mod responses;
 mod transfer;
 
 use std::io::ErrorKind;
@@ -29,6 +31,8 @@ pub struct Bucket {
     prefix: Path,
     /// The local folder of a `file://` URL.
     root: Option<PathBuf>,
+    /// Whether a node has opened the bucket, and not an operator's command.
+    is_node: bool,
     pub(crate) keys: Keyring,
     runtime: Handle,
     /// Signals when the [`Closer`] is dropped.
@@ -59,6 +63,7 @@ impl Bucket {
                 Location::Directory(path) => Some(path.clone()),
                 Location::S3 { .. } => None,
             },
+            is_node: retries == Retries::Node,
             keys,
             runtime: Handle::current(),
             is_closed,

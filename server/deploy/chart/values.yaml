@@ -23,6 +23,7 @@ storage:
   className: ""
 
 # The values from here to extraVolumeMounts apply to the nodes and to the CronJob of the backup.
+# A node without a memory limit keeps within its request.
 resources:
   requests: {cpu: "1", memory: 2Gi}
 nodeSelector: {}
@@ -89,8 +90,8 @@ backup:
   instanceCredentials: false
   # When `backup verify` runs.
   verifySchedule: "17 3 * * *"
-  # Its flags. --all makes one request for each object in the bucket.
-  verifyFlags: [--all, --max-age=1h]
+  # Its flags. It checks each group's newest point. --all checks all points, with one request for each object in the bucket.
+  verifyFlags: [--max-age=1h]
   # The directory id that it verifies, if the bucket has several. Give it with --set-string.
   directory: ""
 

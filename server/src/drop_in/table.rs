@@ -40,7 +40,7 @@ const WITHOUT_EFFECT: &str = "backend-batch-interval backend-batch-limit backend
 
 /// The flags of `multiraft serve` that `multiraft etcd` also accepts.
 pub(super) const SERVE_FLAGS: &str = "answer-memory client-timeout entry-compression group-guaranteed-rate group-quota group-rate \
-    max-calls max-streams memory preallocated-segments queue-size request-memory scrub-interval segment-size \
+    max-calls max-streams memory memory-limit preallocated-segments queue-size request-memory scrub-interval segment-size \
     snapshot-byte-threshold snapshot-rate spare-segments";
 
 /// The translated flags that take an integer.

@@ -11,6 +11,7 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
 
+use super::responses::Connector;
 use crate::Error;
 
 /// The value of `AWS_CHECKSUM_ALGORITHM` for a server that refuses checksums.
@@ -187,7 +188,8 @@ fn s3(mut builder: AmazonS3Builder, retries: Retries) -> Result<Arc<dyn ObjectSt
     if retries == Retries::Command {
         retry.backoff.init_backoff = Duration::from_secs(1);
     }
-    Ok(Arc::new(builder.with_retry(retry).build()?))
+    let builder = builder.with_http_connector(Connector).with_retry(retry);
+    Ok(Arc::new(builder.build()?))
 }
 
 /// Whether `text` is an HTTP or HTTPS URL without unusual characters.

@@ -118,8 +118,8 @@ pub(crate) struct Download {
     pub name: String,
     /// The bytes of the object that no request has covered yet.
     unrequested: Range<u64>,
-    /// The request in flight.
-    requested: Option<JoinHandle<object_store::Result<Bytes>>>,
+    /// The request in flight, and its range.
+    requested: Option<(JoinHandle<object_store::Result<Bytes>>, Range<u64>)>,
     /// The downloaded bytes that the reader has not taken yet.
     received: Bytes,
 }
@@ -144,18 +144,16 @@ impl Download {
             let range = start..end.min(start + max_bytes);
             self.unrequested.start = range.end;
             let (store, path) = (Arc::clone(&self.bucket.store), self.bucket.path(&self.name));
-            self.requested = Some(
-                self.bucket
-                    .runtime
-                    .spawn(async move { store.get_range(&path, range).await }),
-            );
+            let own_range = range.clone();
+            let reading = async move { store.get_range(&path, own_range).await };
+            self.requested = Some((self.bucket.runtime.spawn(reading), range));
         }
     }
 
     /// Waits for the next range, and stores it in `received`.
     fn receive(&mut self) -> Result<(), Error> {
         self.request(RANGE_BYTES);
-        let Some(requested) = self.requested.take() else {
+        let Some((requested, range)) = self.requested.take() else {
             return Ok(());
         };
         self.received = match self.bucket.request(async { Ok(requested.await?) })? {
@@ -164,7 +162,8 @@ impl Download {
                     object: self.name.clone(),
                 });
             }
-            response => response?,
+            Err(error) => self.bucket.read_after_failure(&self.name, range, error)?,
+            Ok(bytes) => bytes,
         };
         // Prefetching starts with the second range, because many readers stop after the header.
         if self.unrequested.start > FIRST_RANGE_BYTES {
@@ -185,6 +184,8 @@ impl Read for Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        self.requested.iter().for_each(JoinHandle::abort);
+        if let Some((requested, _)) = &self.requested {
+            requested.abort();
+        }
     }
 }

@@ -8,13 +8,15 @@
 //! Invariants:
 //! - A step never blocks. An action that takes time returns its outcome as an [`Input`] of a later step.
 //! - All periods are measured in time and not in steps, so an additional step is harmless.
-//! - On a healthy node with idle groups, a step examines no group and returns no action.
+//! - On a healthy node with idle groups, a step examines no group. It returns no action, unless clients have open streams.
 //! - A peer without a connection is unhealthy. A connected peer can be unhealthy too, if its calls fail or it makes no progress.
 
 mod calls;
 mod disk_space;
+mod elections;
 mod followers;
 mod journal;
+mod lost_replicas;
 mod observations;
 mod peers;
 mod progress;
@@ -36,12 +38,14 @@ use multiraft_proto::peer::PeerRequest;
 
 pub use self::calls::{Calls, LONG_WAIT, OutageTimer};
 use self::disk_space::FullDisks;
+pub use self::elections::Elections;
 use self::followers::Followers;
 use self::journal::Journal;
 pub use self::journal::{Change, PeerState, Topic};
+use self::lost_replicas::LostReplicas;
 pub use self::observations::{
     Admission, Condition, Disk, Enrolment, Follower, FreeSpace, Input, LedGroup, Lookups,
-    Observations, Pace, Replica, Standing, Unsettled,
+    Observations, Pace, RecordedVoters, Replica, Standing, Unsettled,
 };
 use self::peers::Peers;
 pub use self::peers::{CheckKind, padding_for};
@@ -88,6 +92,8 @@ pub enum Action {
     /// Check that this node's follower in the group keeps up, by waiting for it to apply a read index. The outcome is
     /// [`Input::TestPassed`] or [`Input::TestFailed`].
     TestFollower(GroupId),
+    /// List the followers that have open client streams, and whose groups are not quiesced. The outcome is [`Input::Listed`].
+    ListWatchedFollowers,
     /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),
     /// Transfer the leadership of one group to a peer.
@@ -129,6 +135,7 @@ pub struct Health {
     /// The replication progress of the voters in the groups that this node leads.
     progress: Progress,
     full_disks: FullDisks,
+    lost_replicas: LostReplicas,
     leadership: Leadership,
     readiness: Readiness,
     /// The health states that were last logged, so that only changes produce log lines.
@@ -152,6 +159,7 @@ impl Health {
             followers: Followers::default(),
             progress: Progress::default(),
             full_disks: FullDisks::default(),
+            lost_replicas: LostReplicas::default(),
             leadership: Leadership::default(),
             readiness: Readiness::default(),
             journal: Journal::default(),
@@ -197,7 +205,9 @@ impl Health {
         self.progress
             .step(context, &self.peers, &mut verdicts, &mut actions);
         self.shift_leadership(context, &verdicts, &mut actions);
-        verdicts.unready = self.readiness.step(context, &verdicts, &mut actions);
+        let is_ready = self.last.unready.is_none();
+        let weakened = (self.lost_replicas).step(context, is_ready, &self.peers, &mut verdicts);
+        verdicts.unready = (self.readiness).step(context, &verdicts, weakened, &mut actions);
         let changes = self.journal.step(context, &self.last, &verdicts);
         actions.extend(changes.into_iter().map(Action::Log));
 
@@ -220,6 +230,7 @@ impl Health {
                 Input::Notified(peer) => self.full_disks.on_notified(peer),
                 Input::TestPassed(group) => self.followers.on_passed(now, group),
                 Input::TestFailed(group) => self.followers.on_failed(now, group),
+                Input::Listed(groups) => self.followers.on_listed(&groups),
                 Input::Visited(scope, groups) => {
                     self.progress.on_visit(now, &groups);
                     all_led_groups = (scope == Scope::All).then_some(groups);
@@ -264,6 +275,7 @@ impl Health {
         let is_in_trouble = lacks_all_leaders
             || observed.disk.is_sick()
             || leaderless().next().is_some()
+            || !self.lost_replicas.is_empty()
             || !observed.failing_calls.is_empty();
         if is_in_trouble {
             self.peers.check_all(context, actions);

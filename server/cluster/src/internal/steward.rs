@@ -336,6 +336,20 @@ pub(super) fn report_if_needed(record: &GroupRecord, report: Sighting) -> Action
 }
 
 impl Steward<'_> {
+    /// Returns the groups of a scan: those in `local`, which have a replica here, and those whose records name this node. A scan thus
+    /// finds each difference, whichever event the node has missed. For example, no record changes when a replica in conflict is deleted.
+    pub fn groups_to_scan(&self, mut local: Vec<GroupId>) -> Vec<GroupId> {
+        let me = self.node.get();
+        let names_this_node = |record: &&GroupRecord| {
+            members(record).any(|node| node == me) || record.outcasts.contains(&me)
+        };
+        let recorded = self.catalog.groups().filter(names_this_node);
+        local.extend(recorded.map(|record| GroupId(record.group_id)));
+        local.sort();
+        local.dedup();
+        local
+    }
+
     /// Returns the local voters without a usable state, and the unreachable or stalled voters of the groups that this node leads.
     pub fn unfit_voters(&self) -> Vec<Voter> {
         let (me, replicas) = (self.node, self.replicas);
@@ -442,18 +456,23 @@ impl Steward<'_> {
         let is_unrelated_record = !is_member && !same_group(record, &report);
         let has_joined =
             || self.replicas.has_state(group) && membership.members.contains_key(&self.node);
+        // `configuration` is the log index of a membership. The record has a newer membership, which lacks this node. That also holds
+        // for the target of a move, if its replica is left from an earlier time in the group.
+        let is_listed = record.nodes.contains(&me) || record.other_members.contains(&me);
+        let has_missed_removal = !is_listed && report.configuration < record.configuration;
+        // A replica that reaches its leader is left to learn of its removal from the log.
+        let reaches_leader =
+            || leads || leader.is_some_and(|leader| self.replicas.is_connected(leader));
         if is_unrelated_record {
             None
         } else if is_purged {
             Some(Need::Purge)
         } else if self.is_move_target(record) && !has_joined() {
             Some(Need::Join)
+        } else if has_missed_removal && !record.is_pinned && !reaches_leader() {
+            Some(Need::DropRemovedReplica)
         } else if !is_member && !leads && !record.is_pinned {
-            // The record no longer lists this replica. A replica that reaches its leader is left to learn of its removal from the log.
-            let reaches_leader = leader.is_some_and(|leader| self.replicas.is_connected(leader));
-            // `configuration` is the log index of a membership. The record has a newer membership, which lacks this node.
-            let has_missed_removal = report.configuration < record.configuration;
-            (!reaches_leader && has_missed_removal).then_some(Need::DropRemovedReplica)
+            None
         } else {
             let needs_proposal = self.fence_command(record).is_some()
                 || self.member_with_new_address(record, &membership).is_some();

@@ -7,14 +7,15 @@ use std::time::Duration;
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_server_cluster::internal::health::{
-    Action, Calls, CheckKind, Disk, Enrolment, Follower, Health, Input, LedGroup, Lookups,
-    Observations, Pace, Replica, Scope, Settings, Shift, Standing, TRANSFER_TIMEOUT, Unsettled,
-    Verdicts,
+    Action, Calls, CheckKind, Disk, Elections, Enrolment, Follower, Health, Input, LedGroup,
+    Lookups, Observations, Pace, RecordedVoters, Replica, Scope, Settings, Shift, Standing,
+    TRANSFER_TIMEOUT, Unsettled, Verdicts,
 };
 use multiraft_server_cluster::internal::seats::Unhealed;
 use prost::Message;
 use rand::prelude::*;
 
+use crate::clients::Load;
 use crate::faults::Ailment;
 use crate::world::{SECOND, World};
 
@@ -86,6 +87,10 @@ impl Lookups for View<'_> {
         BTreeSet::new()
     }
 
+    fn recorded_voters(&self, _: GroupId) -> Option<RecordedVoters> {
+        None
+    }
+
     fn check_seat(&self) -> Result<(), Unhealed> {
         Ok(())
     }
@@ -109,6 +114,10 @@ impl World {
             is_shut_out: false,
             enrolment: Enrolment::None,
             has_conflicting_records: false,
+            is_retired: false,
+            missing: Arc::default(),
+            has_streams: self.load != Load::Idle,
+            elections: Elections::default(),
             unsettled: self.unsettled(id),
             failing_calls,
             inputs,
@@ -178,6 +187,10 @@ impl World {
                 self.deliver(id, Duration::ZERO, Input::TestPassed(group));
             }
             Action::TestFollower(group) => self.deliver(id, READ_TIMEOUT, Input::TestFailed(group)),
+            Action::ListWatchedFollowers => {
+                let groups = View(self, id).groups();
+                self.deliver(id, Duration::ZERO, Input::Listed(groups));
+            }
             Action::Shift(shift) => self.shift(id, shift),
             Action::Transfer(group, heir) => {
                 if self.groups[&group].leader == Some(id) && self.can_lead(heir, group) {

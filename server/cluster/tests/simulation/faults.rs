@@ -254,23 +254,25 @@ impl World {
             .extend((voters.contains(&id) && voters.len() < 3).then_some(group));
     }
 
-    /// A node returns without one of its replicas.
+    /// A node loses one of its replicas, with or without a restart.
     fn lose_replica(&mut self, id: NodeId) {
-        if let Some(group) = self.nodes[&id]
-            .engine
-            .replicas
-            .keys()
-            .copied()
-            .choose(&mut self.rng)
-        {
-            self.note_destroyed(group, id);
-            let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
-            engine.shard.discard(group);
-            engine.status(group, self.tick);
-            self.take_removed(id); // a fault, and no action of the node
-            self.note("lost replica", format_args!("node {id}, group {group}"));
-            self.stop(id, 1);
+        let groups = self.nodes[&id].engine.replicas.keys().copied();
+        if let Some(group) = groups.choose(&mut self.rng) {
+            self.drop_replica(id, group);
+            if self.rng.random() {
+                self.stop(id, 1);
+            }
         }
+    }
+
+    /// Deletes a replica without telling its group, as `group leave` does after a conflict.
+    pub fn drop_replica(&mut self, id: NodeId, group: GroupId) {
+        self.note_destroyed(group, id);
+        let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
+        engine.shard.discard(group);
+        engine.status(group, self.tick);
+        self.take_removed(id); // a fault, and no action of the node
+        self.note("lost replica", format_args!("node {id}, group {group}"));
     }
 
     /// One voter falls behind, the others fail, the operator recovers in one way or the other, and they return.

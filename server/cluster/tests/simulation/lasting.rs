@@ -3,7 +3,9 @@
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::submit_request::Order;
-use multiraft_proto::cluster::{GroupRecord, UpdateNodeRequest};
+use multiraft_proto::cluster::{
+    GroupRecord, UpdateClusterRequest, UpdateGroupRequest, UpdateNodeRequest,
+};
 use multiraft_server_cluster::{is_directory, is_live};
 use rand::Rng;
 use rand::seq::IteratorRandom;
@@ -39,6 +41,65 @@ impl World {
         }
         self.come_to_rest();
         self.note("halted replica replaced", format_args!("{record:?}"));
+    }
+
+    /// Sets the time after which a silent node or an unfit voter is replaced, and returns the former time.
+    fn set_dead_after(&mut self, dead_after_millis: u64) -> u64 {
+        let former = self.judge.newest.cluster().unwrap().dead_after_millis;
+        self.carry_out(Order::UpdateCluster(UpdateClusterRequest {
+            dead_after_millis,
+            ..UpdateClusterRequest::default()
+        }));
+        former
+    }
+
+    /// The node reports the loss, so the repair does not wait until the voter counts as failed.
+    pub fn outlive_dropped_replica(&mut self) {
+        let Some(record) = self.tenant_of_three() else {
+            return;
+        };
+        let former = self.set_dead_after(2 * PATIENCE * 1000 / SECOND);
+        let id = voters(&record).choose(&mut self.rng).unwrap();
+        self.drop_replica(id, GroupId(record.group_id));
+        self.come_to_rest();
+        self.set_dead_after(former);
+        self.note("dropped replica refilled", format_args!("{record:?}"));
+    }
+
+    /// A node is away while a group moves to other nodes. All nodes that its replica knows are then lost, and the group moves back.
+    pub fn outlive_replaced_peers(&mut self) {
+        let Some(record) = self.tenant_of_three() else {
+            return;
+        };
+        let (group, former): (_, Vec<_>) = (record.group_id, voters(&record).collect());
+        let (absent, peers) = (former[0], &former[1..]);
+        let mut others: Vec<u32> = self.nodes.keys().map(|id| id.get()).collect();
+        others.retain(|id| !record.nodes.contains(id));
+        let move_to = |world: &mut Self, nodes: &[u32]| {
+            world.carry_out(Order::UpdateGroup(UpdateGroupRequest {
+                group: group.to_string(),
+                destination: nodes.to_vec(),
+                ..UpdateGroupRequest::default()
+            }));
+        };
+        let has_voter = |world: &Self, id: NodeId| {
+            let record = world.judge.newest.group(group).unwrap();
+            record.nodes.contains(&id.get())
+        };
+        self.crash(absent);
+        move_to(self, &others[..3]);
+        self.await_that("the group has moved", |world| {
+            former.iter().all(|id| !has_voter(world, *id))
+        });
+        self.come_to_rest();
+        for &peer in peers {
+            self.cuts.extend([(absent, peer), (peer, absent)]);
+        }
+        self.start(absent);
+        self.pass(5 * SECOND);
+        move_to(self, &[absent.get(), others[0], others[1]]);
+        self.pass(60 * SECOND);
+        assert!(has_voter(self, absent), "a stale replica blocks the move");
     }
 
     /// The operator also tries to recover each group at that node.

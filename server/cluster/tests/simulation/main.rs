@@ -27,6 +27,7 @@
 //! | Halted, unreached and retired voters are replaced. A recovery beside a working majority is refused. | |
 //! | Each tenant is served through each healthy node, and a hung node is replaced. | |
 //! | A tenant has exactly the authorities that it was given and has not revoked. | A recovered directory may lack the newest. |
+//! | A replica that is dropped at any time is refilled, without the wait for `--dead-after`. | |
 //! | A wiped seat becomes ready, but not before its groups have all their voters. | |
 //! | Orders at any blank seats found exactly one cluster. This check has a model of its own, without Raft. | |
 //!
@@ -88,6 +89,7 @@ fn the_control_plane_survives_faults_and_operators() {
         "hung node replaced",
         "seat healed",
         "halted replica replaced",
+        "dropped replica refilled",
         "unreached voter replaced",
         "retired majority replaced",
         "refused recovery",
@@ -209,6 +211,24 @@ fn a_halted_leader_finds_the_only_voter_that_works() {
         world.halt(id, GroupId(record.group_id));
     }
     world.come_to_rest();
+}
+
+#[test]
+fn a_dropped_replica_is_refilled() {
+    let mut world = World::new(0);
+    world.create(NodeId::new(1).unwrap(), operator::NAMES[0]);
+    world.come_to_rest();
+    world.outlive_dropped_replica();
+    assert!(world.counts.contains_key("dropped replica refilled"));
+}
+
+#[test]
+fn a_stale_replica_gives_way_to_a_move_to_its_node() {
+    let mut world = World::new(0);
+    world.create(NodeId::new(1).unwrap(), operator::NAMES[0]);
+    world.come_to_rest();
+    world.outlive_replaced_peers();
+    assert!(world.counts.contains_key("export"));
 }
 
 #[test]

@@ -258,7 +258,8 @@ impl World {
         let (now, node) = (self.now(), self.node(id));
         let mut groups = changed_groups(&node.catalog, &mut node.seen);
         if phase.is_multiple_of(SECOND) {
-            groups.extend(node.engine.replicas.keys());
+            let local = node.engine.replicas.keys().copied().collect();
+            groups.extend(node.steward(now).groups_to_scan(local));
         }
         for group in groups {
             if let Some(task) = Task::new(&node.steward(now), group) {

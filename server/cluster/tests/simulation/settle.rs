@@ -31,12 +31,13 @@ impl World {
         self.forget_wiped_generation();
         self.come_to_rest();
         self.check_service(None);
-        match self.rng.random_range(0..8) {
+        match self.rng.random_range(0..9) {
             0 | 1 => self.outlive_hung_node(),
             2 | 3 => self.outlive_wiped_seat(),
             4 => self.outlive_halted_replicas(),
             5 => self.outlive_undiallable_node(),
             6 => self.outlive_retired_majority(),
+            7 => self.outlive_dropped_replica(),
             _ => {}
         }
         self.pass(SECOND);

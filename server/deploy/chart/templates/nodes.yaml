@@ -72,6 +72,12 @@ spec:
             - name: ZONE
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
+            {{- if not (dig "limits" "memory" "" (.Values.resources | default dict)) }}
+            # Kubernetes first evicts the pods that exceed their requests. A pod without a request gets 0, which means no limit.
+            - name: MULTIRAFT_MEMORY_LIMIT
+              valueFrom:
+                resourceFieldRef: {resource: requests.memory}
+            {{- end }}
             {{- if .Values.backup.url }}
             {{- include "multiraft.backupVariables" . | nindent 12 }}
             {{- end }}

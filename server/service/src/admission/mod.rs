@@ -82,8 +82,8 @@ use self::growth::Growth;
 use self::responses::ResponseBudget;
 use crate::config::memory::MemoryShares;
 use crate::config::{ClientLimits, NodeSettings};
+use crate::telemetry::cgroup::MemoryLimit;
 use crate::telemetry::counts::CountsByGroup;
-use crate::telemetry::process;
 
 /// Upper bound for the concurrent handshakes of one port.
 const MAX_HANDSHAKES: usize = 4096;
@@ -138,15 +138,16 @@ pub(crate) struct NestedLimit {
 impl Admission {
     pub fn new(limits: &ClientLimits, settings: Arc<NodeSettings>) -> Arc<Self> {
         let cores = available_parallelism().map_or(1, usize::from);
+        let system_memory = MemoryLimit::read(settings.memory_limit).bytes;
         let max_streams = settings.max_streams.unwrap_or_else(|| {
-            let memory = settings.memory.or_else(process::memory_limit);
+            let memory = settings.memory.or(system_memory);
             let streams_by_memory = memory.unwrap_or(0) / MEMORY_PER_STREAM;
             limits
                 .calls
                 .max(usize::try_from(streams_by_memory).unwrap_or(usize::MAX))
         });
         // The division of the node's memory among its budgets.
-        let shares = MemoryShares::of(&settings, process::memory_limit());
+        let shares = MemoryShares::of(&settings, system_memory);
         let responses = ResponseBudget::new(limits.answer_bytes);
         // The shares are valid only for the client limits that were computed with them. A running node passes those limits, but a
         // `groups::Gate` that is built without a node may pass others.

@@ -251,6 +251,9 @@ impl Shipper {
         let may_upload =
             self.leads_directory() || (trigger == Trigger::Stop && last_seen.is_some());
         let may_upload = may_upload && self.own_records_position().is_some();
+        if last_seen.is_none() {
+            archive.bucket.check_round_trip()?;
+        }
         // `create` makes the cluster's folder in a `file://` bucket. `RequestForBase` is the operator's request for a full backup.
         if last_seen.is_none() || trigger == Trigger::RequestForBase {
             archive.create()?;

@@ -27,7 +27,7 @@ use super::{Agent, READ_TIMEOUT};
 use crate::groups::convert;
 use crate::groups::records::now;
 
-/// The minimum time between two scans. A scan compares all local replicas with their records.
+/// The minimum time between two scans. A scan compares all local replicas with all records that name this node.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);
 /// The time between two scans is this multiple of a scan's duration, so that scans take 0.2 % of a core. For example, a scan of 4 ms
 /// gives 2 s. The result is kept between one and ten times `SCAN_PERIOD`.
@@ -123,7 +123,7 @@ impl Agent {
                 _ = changes.changed() => steward::changed_groups(&self.records().read(), &mut last_seen_position),
                 () = sleep_until(next_scan) => {
                     is_scan = true;
-                    self.node.events.groups()
+                    self.with_steward(|steward| steward.groups_to_scan(self.node.events.groups()))
                 }
                 () = self.new_replicas.notified() => {
                     // The short delay lets one scan cover many new replicas.

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::Args;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_server_client::address::parse_host;
@@ -56,6 +57,12 @@ pub(super) struct ClusterArgs {
     #[arg(long, env = "MULTIRAFT_SCRUB_INTERVAL", value_name = "TIME", value_parser = parse_period,
         default_value = "6h", help_heading = heading::REPLICATION)]
     pub scrub_interval: Duration,
+    /// A memory limit that the node cannot see, such as that of a container's parent; 0 means none.
+    ///
+    /// The node keeps within the lowest of this limit, those of its cgroups, and the machine's memory. The largest groups stop growing
+    /// before it is reached.
+    #[arg(long, env = "MULTIRAFT_MEMORY_LIMIT", value_name = "SIZE", help_heading = heading::LIMITS)]
+    pub memory_limit: Option<ByteSize>,
 }
 
 fn parse_zone(text: &str) -> Result<String, String> {

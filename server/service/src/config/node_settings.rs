@@ -39,6 +39,8 @@ pub(crate) struct NodeSettings {
 
     /// The memory budget, in bytes. `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
+    /// A memory limit that the operator has stated, in bytes.
+    pub memory_limit: Option<u64>,
     /// The names of the memory flags that the operator has set explicitly, even to the default value.
     pub given_budgets: Vec<&'static str>,
     /// The maximum number of open streams. `None`: it is derived from the memory.

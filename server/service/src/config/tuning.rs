@@ -24,6 +24,8 @@ pub struct Tuning {
     pub max_streams: Option<usize>,
     /// Bytes for indexes, caches and buffers together. `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
+    /// A memory limit in bytes that the node cannot read from its cgroups.
+    pub(crate) memory_limit: Option<u64>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
     pub watch_progress_interval: Duration,
     /// The minimum time between the starts of two scrubs (checksum checks) of the store. Zero disables scrubbing.
@@ -102,6 +104,7 @@ impl Default for Tuning {
         Self {
             max_streams: None,
             memory: None,
+            memory_limit: None,
             watch_progress_interval: Duration::from_secs(60),
             scrub_interval: Duration::from_secs(6 * 3600),
             backup: None,
@@ -126,6 +129,8 @@ impl Tuning {
         Self {
             max_streams: args.limits.max_streams.map(Into::into),
             memory: args.limits.memory.map(|size| size.as_u64()),
+            memory_limit: (cluster.memory_limit.map(|size| size.as_u64()))
+                .filter(|bytes| *bytes > 0),
             watch_progress_interval: args.limits.watch_progress_notify_interval,
             scrub_interval: cluster.scrub_interval,
             backup: None,
@@ -170,6 +175,7 @@ impl NodeSettings {
             },
             group_port_offset: tuning.group_port_offset,
             memory: tuning.memory,
+            memory_limit: tuning.memory_limit,
             given_budgets: tuning.given_budgets,
             max_streams: tuning.max_streams,
             max_txn_ops: tuning.max_txn_ops,

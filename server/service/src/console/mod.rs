@@ -400,7 +400,7 @@ impl Console {
         conflicts
     }
 
-    /// Returns a problem for each retired node that responds and still has replicas.
+    /// Returns a problem for each retired node that responds.
     /// A retired node is not contacted if another node has taken over its address.
     async fn diagnose_retired_nodes(&self, directory: Option<&Directory>) -> Vec<Problem> {
         let nodes = directory
@@ -420,7 +420,7 @@ impl Console {
             requests.spawn(async move {
                 let report = tokio::time::timeout(RETIRED_TIMEOUT, request).await.ok()?;
                 let replicas = u32::try_from(report.ok()?.groups?.states.len()).ok()?;
-                (replicas > 0).then(|| diagnosis::retired_but_running(id, &address, replicas))
+                Some(diagnosis::retired_but_running(id, &address, replicas))
             });
         }
         let mut problems: Vec<_> = requests.join_all().await.into_iter().flatten().collect();

@@ -207,7 +207,7 @@ impl Reporter {
             log: Some(space),
             certificate_days: expiry.map(|end| (end - now).div_euclid(DAY_SECONDS)),
             refused_files: refused_files.map(str::to_owned).collect(),
-            missing_replicas: to_u32(missing.len()),
+            missing_replicas: to_u32(verdicts.lost_replicas.len()),
             replaying_replicas: to_u32(verdicts.catching_up().len()),
             lossy_peers: verdicts.lossy_peers.iter().map(|peer| peer.get()).collect(),
             stalled_peers: verdicts

@@ -36,7 +36,7 @@ use multiraft_proto::node::{
     SendSnapshotAbortedEvent, SendSnapshotCompletedEvent, SendSnapshotStartedEvent,
     SnapshotCompactedEvent, SnapshotCreatedEvent, SnapshotReceivedEvent, SnapshotRecoveredEvent,
 };
-use multiraft_server_cluster::internal::health::Admission;
+use multiraft_server_cluster::internal::health::{Admission, Elections};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -77,6 +77,10 @@ struct NodeState {
     unadmitted: BTreeMap<GroupId, Admission>,
     /// The replicas that have stopped serving but keep their data, with the reason.
     withdrawn: BTreeMap<GroupId, Withdrawal>,
+    /// The elections since the last call of [`EventHub::take_elections`].
+    elections: Elections,
+    /// The number of replicas that were deleted since the node's start.
+    deletions: u64,
 }
 
 struct OpenConnection {
@@ -251,6 +255,11 @@ impl EventHub {
         std::mem::take(&mut self.node_state.lock().newly_connected)
     }
 
+    /// Returns the newest leader of each group that has got one since the last call.
+    pub(crate) fn take_elections(&self) -> Elections {
+        std::mem::take(&mut self.node_state.lock().elections)
+    }
+
     /// Records a group's new term or leader, and publishes the event.
     fn on_leader_updated(
         &self,
@@ -279,6 +288,7 @@ impl EventHub {
             event: event.clone(),
         });
         node_state.update_leaderless(group, leader);
+        (node_state.elections.0).extend(leader.map(|leader| (group, (term, leader))));
         self.publish_unless_withheld(node_state, group, event);
         // A replica that has won an election is evidently a member, so it counts as admitted.
         if leader == Some(self.node) {
@@ -388,6 +398,7 @@ impl EventSink for EventHub {
                     leader,
                 } => self.on_leader_updated(&mut node_state, group, term, leader, now),
                 GroupEvent::Left { group } => {
+                    node_state.deletions += 1;
                     node_state.forget_replay_and_admission(group);
                     node_state.withdrawn.remove(&group);
                     node_state.leaderless.remove(&group);

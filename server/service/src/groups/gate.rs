@@ -56,7 +56,7 @@ pub struct Gate<B> {
     /// Lets one call at a time enter or leave a lock's wait queue. It is keyed by the group and the hash of the lock's key.
     pub(crate) wait_queue_permits: Arc<ConcurrencyLimit<(GroupId, u64)>>,
     /// Wakes waiting streams while their group is out of service.
-    outages: Arc<OutageMonitor>,
+    pub(crate) outages: Arc<OutageMonitor>,
     /// Set when the node has caught up with its group for the first time since its start. It is used only if the node acts as an
     /// etcd member, and so serves a single group.
     startup_complete: Arc<tokio::sync::OnceCell<()>>,

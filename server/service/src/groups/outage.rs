@@ -86,6 +86,16 @@ impl OutageMonitor {
         signal
     }
 
+    /// Whether any group has waiting clients.
+    pub(crate) fn has_streams(&self) -> bool {
+        !self.state.lock().groups.is_empty()
+    }
+
+    /// Whether this group has waiting clients.
+    pub(crate) fn has_streams_of(&self, group: GroupId) -> bool {
+        self.state.lock().groups.contains_key(&group)
+    }
+
     /// Checks the groups until no stream waits, or the node has stopped.
     async fn watch<B: Backend>(this: Arc<Self>, backend: Weak<B>) {
         for tick in (1..=NODE_CHECKS_PER_PERIOD).cycle() {

@@ -44,6 +44,7 @@ use crate::net::listener::Listener;
 use crate::operations::Operations;
 use crate::spawning::SpawnBoxed;
 use crate::tasks::{clocks, memory};
+use crate::telemetry::cgroup::MemoryLimit;
 use crate::telemetry::process;
 use crate::telemetry::traces::otlp;
 use crate::{backup, peers};
@@ -57,13 +58,14 @@ impl Node {
         settings.config.node = enrolment::node_id(&settings).await?;
         let settings = Arc::new(settings);
         let config = &settings.config;
-        let memory_shares = MemoryShares::of(&settings, process::memory_limit());
+        let system_memory = MemoryLimit::read(settings.memory_limit).bytes;
+        let memory_shares = MemoryShares::of(&settings, system_memory);
         // The bucket is the object store of the continuous backup, if one is configured. Dropping `closer` cancels all calls to it.
         let (bucket, closer) = backup::open(&settings).map_err(NodeError::Backup)?.unzip();
         let (log, machine) = storage::open(disk.clone(), config, memory_shares.machine).await?;
         // A group's in-memory key index must not be loaded if it would exceed the memory limit. The replay of the log loads indexes,
         // so the limit is set first.
-        memory::limit_index_loading(&machine);
+        memory::limit_index_loading(&machine, settings.memory_limit);
         // This node's copy of the directory's records.
         let records = enrolment::open_records(config, &log)?;
         // A group that is being imported has no clients yet that could renew its leases, so their expiry is paused.

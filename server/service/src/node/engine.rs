@@ -52,7 +52,7 @@ pub(super) fn engine_config(config: &Config, log: &LogDb, memory: &MemoryShares)
 
 /// Starts the engine, and makes it keep two kinds of replica that it would otherwise delete.
 pub(super) fn start_host(
-    engine: EngineConfig,
+    mut engine: EngineConfig,
     parts: Parts<KvMachine>,
     settings: &NodeSettings,
     records: &LocalRecords,
@@ -62,6 +62,8 @@ pub(super) fn start_host(
     // that is registered ("enrolled") in the cluster's metadata.
     let host = Arc::new(if settings.mode.member().is_some() {
         // The node runs in place of an etcd member. As in etcd, a member that has lost its data does not rejoin by itself.
+        // Its one group has nothing to balance, so the leadership stays where an election has put it.
+        engine.lead_again_ticks = 0;
         Host::start_without_rejoins(engine, parts)
             .inspect(|host| records.keep_outcasts(host.supervision()))?
     } else {

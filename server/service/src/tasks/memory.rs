@@ -35,17 +35,19 @@ fn measure(limit: &MemoryLimit, index_bytes: u64) -> Memory {
 
 /// Makes the state machine refuse to load an index that would exceed the memory limit. Such a load could get the process killed.
 /// This function must be called before the log is replayed.
-pub(crate) fn limit_index_loading(machine: &KvMachine) {
-    let limit = MemoryLimit::read();
-    machine.bound_indexes(move |index_bytes| measure(&limit, index_bytes).is_exhausted());
+pub(crate) fn limit_index_loading(machine: &KvMachine, stated_limit: Option<u64>) {
+    machine.bound_indexes(move |index_bytes| {
+        measure(&MemoryLimit::read(stated_limit), index_bytes).is_exhausted()
+    });
 }
 
 /// Runs the task until the future is dropped.
 pub(crate) async fn watch(node: NodeParts) {
-    let limit = MemoryLimit::read();
     let admission = &node.gate.admission;
     let mut notifier = Notifier::default();
     loop {
+        // The limit can change while the node runs, as in Kubernetes' in-place resize.
+        let limit = MemoryLimit::read(admission.settings.memory_limit);
         let groups = node.host.machine().footprints();
         let memory = measure(&limit, groups.iter().map(|it| it.resident_bytes).sum());
         // A verdict is a decision of the policy. `own` returns the last verdict about this node's memory, as opposed to a peer's.

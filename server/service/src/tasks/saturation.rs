@@ -2,7 +2,6 @@
 //!
 //! Admission control throttles the busiest groups only while such a resource is saturated.
 
-use std::num::NonZero;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -23,6 +22,9 @@ const MIN_OWN_UTILISATION: f64 = 0.1;
 const LOG_TIME_AT_FULL_LOAD: f64 = 0.5;
 /// The maximum age of the previous sample. An older one says nothing about the current load.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(1);
+
+/// The time after which the CPU quota is read again, because it can change while the node runs.
+const QUOTA_LIFETIME: Duration = Duration::from_secs(2);
 
 /// The cumulative busy times of the shared resources at one moment.
 struct Sample {
@@ -71,18 +73,21 @@ impl Sample {
 
 /// Returns a function that tells whether any resource was saturated since the previous call of that function.
 pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> bool + use<> {
-    let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let quota = CpuLimit::read();
-    #[expect(clippy::cast_precision_loss, reason = "a small number")]
-    let cores = quota.cores.min(cores as f64);
     let (large_batch_micros, mut last_sample) = (log.large_batch_micros(), None);
+    let (mut quota, mut quota_read_at) = (CpuLimit::read(), Instant::now());
     move || {
+        if quota_read_at.elapsed() > QUOTA_LIFETIME {
+            (quota, quota_read_at) = (CpuLimit::read(), Instant::now());
+        }
         let machine = process::machine_ticks().unwrap_or_default();
         let now = Sample {
             at: Instant::now(),
             process_time: process::cpu_time(),
             // A cgroup counts as busy in the periods in which the kernel has throttled it.
-            system_times: quota.throttled_periods().chain([machine]).collect(),
+            system_times: [machine]
+                .into_iter()
+                .chain(quota.throttled_periods())
+                .collect(),
             shard_times: host.shard_times(),
             large_batch_time: Duration::from_micros(large_batch_micros.get()),
         };
@@ -90,7 +95,7 @@ pub(crate) fn probe(host: Arc<Host<KvMachine>>, log: &LogDb) -> impl FnMut() -> 
             .take()
             .filter(|previous: &Sample| now.at - previous.at < MAX_SAMPLE_AGE);
         let is_saturated =
-            previous.is_some_and(|previous| now.utilisation(&previous, cores) > SATURATED);
+            previous.is_some_and(|previous| now.utilisation(&previous, quota.cores) > SATURATED);
         last_sample = Some(now);
         is_saturated
     }

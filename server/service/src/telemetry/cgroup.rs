@@ -2,6 +2,7 @@
 //!
 //! The limit of each visible ancestor cgroup applies too, and the other processes in that ancestor count against its limit.
 
+use std::collections::BTreeSet;
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
@@ -64,7 +65,11 @@ impl Cgroup {
                 number_in(&stat, "hierarchical_memory_limit")
                     .or_else(|| self.number("memory.limit_in_bytes"))
             }
-            Self::V2(_) => self.number("memory.max"),
+            // Above `memory.high`, the kernel stalls the process instead of killing it.
+            Self::V2(_) => ["memory.max", "memory.high"]
+                .into_iter()
+                .filter_map(|file| self.number(file))
+                .min(),
         }
     }
 
@@ -100,7 +105,7 @@ impl Cgroup {
     }
 }
 
-/// The memory limits, as read at startup.
+/// The memory limits at one moment. They can change while the process runs.
 #[derive(Debug)]
 pub(crate) struct MemoryLimit {
     /// The lowest limit, or else the machine's memory. `None` if the system reports neither.
@@ -112,8 +117,11 @@ pub(crate) struct MemoryLimit {
 }
 
 impl MemoryLimit {
-    pub fn read() -> Self {
-        Self::read_under(Path::new("/"))
+    /// Reads the limits. `stated` is a further limit from the settings, which this process may be unable to see.
+    pub fn read(stated: Option<u64>) -> Self {
+        let mut limit = Self::read_under(Path::new("/"));
+        limit.bytes = limit.bytes.into_iter().chain(stated).min();
+        limit
     }
 
     /// Reads the limits from the file system at `root`, which tests replace.
@@ -151,10 +159,32 @@ impl MemoryLimit {
     }
 }
 
-/// The CPU quotas, as read at startup.
+/// Returns the number of online processors in the process's affinity mask. The standard library's count would not do, because it
+/// rounds a quota of 1.9 cores down to 1.
+fn allowed_processors(root: &Path) -> Option<f64> {
+    // A list has numbers and ranges, as in `0-3,8`.
+    let parse = |list: &str| -> Option<BTreeSet<u32>> {
+        let mut processors = BTreeSet::new();
+        for range in list.trim().split(',') {
+            let (first, last) = range.split_once('-').unwrap_or((range, range));
+            processors.extend(first.parse::<u32>().ok()?..=last.parse().ok()?);
+        }
+        Some(processors)
+    };
+    let status = read_to_string(root.join("proc/self/status")).ok()?;
+    let mut lines = status.lines();
+    let mut allowed = parse(lines.find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?)?;
+    let online = read_to_string(root.join("sys/devices/system/cpu/online")).ok();
+    if let Some(online) = online.as_deref().and_then(parse) {
+        allowed.retain(|processor| online.contains(processor));
+    }
+    u32::try_from(allowed.len().max(1)).ok().map(f64::from)
+}
+
+/// The CPU quotas at one moment.
 #[derive(Debug)]
 pub(crate) struct CpuLimit {
-    /// The lowest quota, in cores. It is infinite if there is none.
+    /// The lowest quota, in cores, or the number of processors that the process may run on. It is infinite if neither is known.
     pub cores: f64,
     /// The cgroups that have a CPU quota.
     limited: Vec<Cgroup>,
@@ -171,7 +201,7 @@ impl CpuLimit {
         limited.retain(|cgroup| cgroup.cores().is_some());
         let quotas = limited.iter().filter_map(Cgroup::cores);
         Self {
-            cores: quotas.fold(f64::INFINITY, f64::min),
+            cores: (quotas.chain(allowed_processors(root))).fold(f64::INFINITY, f64::min),
             limited,
         }
     }
@@ -230,7 +260,9 @@ mod tests {
                 7168,
             ),
             ("slice/memory.max", "7000\n", 7000, 5976),
-            ("memory.max", "6000\n", 6000, 4976),
+            ("memory.max", "6500\n", 6500, 5476),
+            ("slice/memory.high", "max\n", 6500, 5476),
+            ("memory.high", "6000\n", 6000, 4976),
             ("slice/memory.stat", stat_v2, 6000, 3890),
             ("memory/old/memory.limit_in_bytes", "5000\n", 5000, 3890),
             ("memory/old/memory.stat", stat_v1, 4000, 2500),
@@ -242,6 +274,18 @@ mod tests {
                 (Some(limit), available),
                 "{file}"
             );
+        }
+    }
+
+    #[test]
+    fn a_quota_above_one_core_keeps_its_fraction_unless_the_processors_are_fewer() {
+        let root = machine();
+        write(root.path(), "sys/fs/cgroup/slice/cpu.max", "190000 100000");
+        write(root.path(), "sys/devices/system/cpu/online", "0-3\n");
+        for (allowed, cores) in [("0-63", "1.9"), ("0,2", "1.9"), ("3-9", "1")] {
+            let status = format!("Cpus_allowed_list:\t{allowed}\n");
+            write(root.path(), "proc/self/status", &status);
+            assert_eq!(CpuLimit::read_under(root.path()).cores.to_string(), cores);
         }
     }
 

@@ -7,8 +7,6 @@ use std::time::Duration;
 use multiraft_logdb::raise_open_files;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::cgroup::MemoryLimit;
-
 /// The assumed limit for open files, if the system reports none.
 const DEFAULT_FILE_LIMIT: u64 = 1024;
 
@@ -44,11 +42,6 @@ pub(crate) fn start_seconds() -> Option<u64> {
         .split_whitespace()
         .nth(19)?; // field 22; the program's name is field 2
     Some(boot_seconds.parse::<u64>().ok()? + ticks.parse::<u64>().ok()? / TICKS_PER_SECOND)
-}
-
-/// Returns the machine's memory, or the lowest limit of this process's cgroup and its parents.
-pub fn memory_limit() -> Option<u64> {
-    MemoryLimit::read().bytes
 }
 
 /// Returns the value of a line such as `VmRSS: 1024 kB`, in bytes.

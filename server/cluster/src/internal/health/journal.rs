@@ -1,4 +1,4 @@
-//! Produces a log line for each change in the node's health, in a peer's state or in a group's quorum.
+//! Produces a log line for each change in the node's health, in a peer's state, or in a group's quorum or leader.
 //!
 //! The health checks run in periodic steps, and their conclusions are called *verdicts*. The journal compares each step's verdicts
 //! with what it has already logged. Groups in the same state share one line, so more groups do not cause more lines.
@@ -11,7 +11,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::admin::NodeCondition;
 
 use super::timing::FirstSeenTimes;
-use super::{Condition, StepContext, Unready, Verdicts};
+use super::{Condition, Elections, StepContext, Unready, Verdicts};
 use crate::list;
 
 /// The minimum time between two lines about one topic. The later line covers all changes in between.
@@ -29,6 +29,7 @@ pub enum Change {
     Peer(NodeId, PeerState),
     /// The groups that are now in the topic's state. An empty set means that all groups have left that state.
     Groups(Topic, BTreeSet<GroupId>),
+    Leaders(Elections),
 }
 
 /// The worst problem that is known of a peer.
@@ -129,6 +130,9 @@ pub(super) struct Journal {
     known_peers: FirstSeenTimes<NodeId>,
     /// For each topic, the groups that were logged last, and the earliest time at which the topic is checked again.
     topics: BTreeMap<Topic, (BTreeSet<GroupId>, Duration)>,
+    /// The elections that are not logged yet, and the earliest time of their line.
+    elections: Elections,
+    next_elections_at: Duration,
 }
 
 impl Journal {
@@ -145,6 +149,11 @@ impl Journal {
         }
         self.compare_peers(context, verdicts, &mut changes);
         self.compare_groups(context.now, verdicts, &mut changes);
+        self.elections.0.extend(&context.observed.elections.0);
+        if !self.elections.0.is_empty() && context.now >= self.next_elections_at {
+            self.next_elections_at = context.now + SUMMARY_PERIOD;
+            changes.push(Change::Leaders(std::mem::take(&mut self.elections)));
+        }
         let has_same_readiness = match (last.unready, verdicts.unready) {
             (Some(last), Some(present)) => last.is_same_kind(present),
             (last, present) => last == present,
@@ -213,10 +222,17 @@ impl Change {
             Self::Condition(condition) => *condition != Condition::Well,
             Self::Readiness(unready) => matches!(
                 unready,
-                Some(Unready::Unusable(_) | Unready::Withdrawn(..) | Unready::ConflictingRecords)
+                Some(
+                    Unready::Retired
+                        | Unready::Unusable(_)
+                        | Unready::Withdrawn(..)
+                        | Unready::ConflictingRecords
+                        | Unready::LostReplica(..)
+                )
             ),
             Self::Peer(_, state) => *state != PeerState::Reached,
             Self::Groups(_, groups) => !groups.is_empty(),
+            Self::Leaders(_) => false,
         }
     }
 }
@@ -265,24 +281,21 @@ impl fmt::Display for Change {
                 write!(f, "{}: none", topic.title())
             }
             Self::Groups(topic, groups) => {
-                let named: Vec<_> = groups
-                    .iter()
-                    .take(MAX_NAMED_GROUPS)
-                    .map(|group| group.0)
-                    .collect();
-                let more = if groups.len() > MAX_NAMED_GROUPS {
-                    " and more"
-                } else {
-                    ""
-                };
-                write!(
-                    f,
-                    "{}: {} (ids {}{more})",
-                    topic.title(),
-                    groups.len(),
-                    list(&named)
-                )
+                write!(f, "{}: {}", topic.title(), named_groups(groups.iter()))
             }
+            Self::Leaders(elections) => elections.fmt(f),
         }
     }
+}
+
+/// Returns the number of the groups, and the ids of the first ones.
+pub(super) fn named_groups<'a>(groups: impl ExactSizeIterator<Item = &'a GroupId>) -> String {
+    let count = groups.len();
+    let more = if count > MAX_NAMED_GROUPS {
+        " and more"
+    } else {
+        ""
+    };
+    let ids = list(groups.take(MAX_NAMED_GROUPS).map(|group| &group.0));
+    format!("{count} (ids {ids}{more})")
 }

@@ -5,6 +5,7 @@
 //! A step receives one `Observations` value. All other types in this file are parts of that value, or results of its `Lookups`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use multiraft_engine::outage::Fault;
 use multiraft_engine::raft::membership::Configuration;
@@ -15,10 +16,11 @@ use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_proto::peer::{PeerHealth, PeerRequest};
 
-use super::Scope;
+use super::{Elections, Scope};
 use crate::internal::seats::Unhealed;
 
 /// The state of a node at one moment. No field grows with the number of healthy groups.
+#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Observations<'a> {
     /// Whether the node has started all its services.
     pub has_started: bool,
@@ -35,6 +37,14 @@ pub struct Observations<'a> {
     pub enrolment: Enrolment,
     /// Whether the peers' copies of the directory's records have diverged from this node's copy.
     pub has_conflicting_records: bool,
+    /// Whether the records say that this node has left the cluster for good.
+    pub is_retired: bool,
+    /// The groups whose records list this node as a voter, and that have no replica here. The list is sorted.
+    pub missing: Arc<[GroupId]>,
+    /// Whether clients have open streams, such as watches.
+    pub has_streams: bool,
+    /// The elections since the last step.
+    pub elections: Elections,
     /// The replicas that are not in normal service.
     pub unsettled: Unsettled,
     /// The groups whose calls keep failing, each with the member that failed last. See [`Calls::failing`](super::Calls::failing).
@@ -54,10 +64,20 @@ pub trait Lookups {
     fn members(&self, group: GroupId) -> Option<Configuration>;
     /// Returns a sample of the other nodes that the directory lists. This node would forward client calls to them.
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
+    /// Returns a group's voters according to its record, or `None` if the group is deleted.
+    fn recorded_voters(&self, group: GroupId) -> Option<RecordedVoters>;
     /// Fails until the cluster has replaced the replicas that were lost with this machine's previous disk.
     ///
     /// The check applies only to a machine with a *seat*: a fixed number that the machine keeps when a new disk gives it a new node id.
     fn check_seat(&self) -> Result<(), Unhealed>;
+}
+
+/// The voters in a group's record.
+#[derive(Debug, Clone)]
+pub struct RecordedVoters {
+    pub voters: BTreeSet<NodeId>,
+    /// Whether the group has as many voters as it should have.
+    pub is_complete: bool,
 }
 
 /// The result of an action that an earlier step requested, or a notice from a peer.
@@ -76,6 +96,8 @@ pub enum Input {
     TestPassed(GroupId),
     /// The local follower of this group has failed that self-test.
     TestFailed(GroupId),
+    /// The followers that have open client streams, and whose groups are not quiesced. The list is sorted.
+    Listed(Vec<GroupId>),
     /// The replication progress of the groups that this node leads. `Scope` says which were read: all groups, or only lagging ones.
     Visited(Scope, Vec<LedGroup>),
 }

@@ -4,7 +4,7 @@
 //! take no writes until it had caught up. Time alone therefore never makes a node ready.
 //!
 //! A node is ready if all of these conditions hold. `Readiness::step` reports the first one that fails.
-//! 1. The node is usable: it is not failed, stuck or isolated.
+//! 1. The node is usable: it is not retired, failed, stuck or isolated.
 //! 2. Its *seat* is *healed*, if it has a seat. A seat is a machine's fixed number, under which each new disk gets a new node id.
 //!    After a lost disk, the seat is healed once its groups have replaced the former id (`docs/internals/cluster.md#seats`).
 //! 3. No replica is *withdrawn*: barred from serving although it has data, for example because its disk was rolled back.
@@ -12,6 +12,7 @@
 //! 5. Its replicas have caught up since its start.
 //! 6. It has proved that it still has the disk that its peers know. Either the node is *enrolled*: the directory has recorded it with
 //!    its disk. Or each replica is *admitted*: the group's leader has confirmed it as a member.
+//! 7. No group waits for the replacement of a replica that this node has lost (`lost_replicas.rs`).
 //!
 //! A replica announces its admission with the event `member_ready`, on which external controllers wait.
 
@@ -35,6 +36,8 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a node is not ready. Its text is the body of `/readyz`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unready {
+    /// The node has left the cluster for good.
+    Retired,
     /// The node is failed, stuck or isolated. The text comes from [`Verdicts::unusable_reason`].
     Unusable(&'static str),
     /// The cluster has not yet repaired the loss of this seat's disk.
@@ -48,6 +51,8 @@ pub enum Unready {
     CatchingUp,
     /// No leader of this group has admitted the local replica.
     NotAdmitted(GroupId),
+    /// This group has lost its voter on this node. The number counts all such groups.
+    LostReplica(GroupId, usize),
 }
 
 /// The state that the readiness check keeps between its steps.
@@ -66,11 +71,13 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// Returns the most serious reason why the node is not ready, or `None` if it is ready.
+    /// Returns the most serious reason why the node is not ready, or `None` if it is ready. `weakened` is a working group that
+    /// has lost its voter on this node.
     pub fn step(
         &mut self,
         context: StepContext,
         verdicts: &Verdicts,
+        weakened: Option<GroupId>,
         actions: &mut Vec<Action>,
     ) -> Option<Unready> {
         self.unadmitted.update(
@@ -81,9 +88,8 @@ impl Readiness {
         self.track_startup(context, verdicts);
         let unhealed = self.check_seat(context).err();
         let is_catching_up = self.started_at.is_none() || !self.not_caught_up.is_empty();
-        verdicts
-            .unusable_reason()
-            .map(Unready::Unusable)
+        (context.observed.is_retired.then_some(Unready::Retired))
+            .or(verdicts.unusable_reason().map(Unready::Unusable))
             .or(unhealed.map(Unready::Unhealed))
             .or_else(|| worst_withdrawal(context))
             .or(context
@@ -95,6 +101,7 @@ impl Readiness {
                 self.group_awaiting_admission(context)
                     .map(Unready::NotAdmitted)
             })
+            .or(weakened.map(|group| Unready::LostReplica(group, verdicts.lost_replicas.len())))
     }
 
     /// Whether the node is still starting, or has started less than `STARTUP_GRACE_TIME` ago.
@@ -232,6 +239,7 @@ impl Unready {
         match (self, other) {
             (Self::Withdrawn(one, ..), Self::Withdrawn(other, ..)) => one == other,
             (Self::NotAdmitted(_), Self::NotAdmitted(_))
+            | (Self::LostReplica(..), Self::LostReplica(..))
             | (
                 Self::Unhealed(Unhealed::MissingVoter(_)),
                 Self::Unhealed(Unhealed::MissingVoter(_)),
@@ -244,7 +252,16 @@ impl Unready {
 impl fmt::Display for Unready {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match *self {
+            Self::Retired => f.write_str(
+                "RETIRED: this node has left the cluster for good: stop it, and start the machine with an empty data directory and a \
+                 new id if you need it again\n",
+            ),
             Self::Unusable(reason) => f.write_str(reason),
+            Self::LostReplica(group, count) => writeln!(
+                f,
+                "REFILLING: group {group} (1 of {count}) has lost its replica on this node: stop no other node\n\
+                 `multiraft cluster plan` shows the refill, or what blocks it. A pinned group needs `multiraft group manage`."
+            ),
             Self::Unhealed(unhealed) => f.write_str(&unhealed_text(unhealed)),
             Self::Withdrawn(withdrawal, group, count) => {
                 let status_code = match withdrawal {

@@ -3,6 +3,9 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
+use multiraft_engine::types::Term;
+use multiraft_proto::peer::PeerHealth;
+
 use super::*;
 use crate::internal::route::{Fitness, last_resorts};
 use crate::internal::seats::Unhealed;
@@ -22,6 +25,8 @@ fn replica(standing: Standing, leader: u32) -> Replica {
 /// The replicas of node 1, by group id. Each group has the voters 1 to 3.
 struct Replicas {
     all: Vec<Replica>,
+    /// The voters in each group's record.
+    recorded: Vec<u32>,
     lookups: Cell<usize>,
 }
 
@@ -63,6 +68,15 @@ impl Lookups for Replicas {
         BTreeSet::new()
     }
 
+    fn recorded_voters(&self, _: GroupId) -> Option<RecordedVoters> {
+        let voters = self.recorded.iter().copied().map(node).collect();
+        let is_complete = self.recorded.len() == 3;
+        Some(RecordedVoters {
+            voters,
+            is_complete,
+        })
+    }
+
     fn check_seat(&self) -> Result<(), Unhealed> {
         Ok(())
     }
@@ -75,6 +89,13 @@ struct Script {
     connected: BTreeSet<NodeId>,
     unadmitted: BTreeMap<GroupId, Admission>,
     replicas: Replicas,
+    missing: Vec<GroupId>,
+    has_streams: bool,
+    elections: Elections,
+    /// The inputs of the next step.
+    inputs: Vec<Input>,
+    /// Returns the outcome of an action, if it gets one.
+    respond: fn(&Action) -> Option<Input>,
 }
 
 impl Script {
@@ -89,14 +110,20 @@ impl Script {
             disk: Disk::default(),
             connected: [2, 3].map(node).into(),
             unadmitted: BTreeMap::new(),
+            missing: Vec::new(),
+            has_streams: false,
+            elections: Elections::default(),
+            inputs: Vec::new(),
+            respond: |_| None,
             replicas: Replicas {
                 all,
+                recorded: vec![1, 2, 3],
                 lookups: Cell::new(0),
             },
         }
     }
 
-    /// Returns the actions of all steps. None of them gets an outcome.
+    /// Returns the actions of all steps.
     fn run(&mut self, seconds: u64) -> Vec<Action> {
         let end = self.now + Duration::from_secs(seconds);
         let mut actions = Vec::new();
@@ -112,6 +139,10 @@ impl Script {
                 is_shut_out: false,
                 enrolment: Enrolment::None,
                 has_conflicting_records: false,
+                is_retired: false,
+                missing: self.missing.clone().into(),
+                has_streams: self.has_streams,
+                elections: std::mem::take(&mut self.elections),
                 unsettled: Unsettled {
                     knows_leader: leaderless.len() < self.replicas.all.len(),
                     leaderless: leaderless.into_iter().collect(),
@@ -120,10 +151,12 @@ impl Script {
                     ..Unsettled::default()
                 },
                 failing_calls: BTreeMap::new(),
-                inputs: Vec::new(),
+                inputs: std::mem::take(&mut self.inputs),
                 lookups: &self.replicas,
             };
-            actions.extend(self.health.step(self.now, observations).actions);
+            let step = self.health.step(self.now, observations);
+            self.inputs = step.actions.iter().filter_map(self.respond).collect();
+            actions.extend(step.actions);
         }
         actions
     }
@@ -216,6 +249,96 @@ fn only_a_serving_node_stops_waiting_and_only_for_a_replica_that_cannot_catch_up
         script.run(500);
         assert_eq!(script.health.last.unready.is_none(), is_ready, "{case:?}");
     }
+}
+
+/// A ready node whose replica of group 0 has just vanished.
+fn node_without_replica(respond: fn(&Action) -> Option<Input>) -> Script {
+    let mut script = Script::new(vec![replica(Standing::Current, 2)]);
+    script.run(1);
+    script.replicas.all[0].standing = Standing::Absent;
+    (script.missing, script.respond) = (vec![GroupId(0)], respond);
+    script
+}
+
+/// The response of a healthy peer that knows no leader of these groups.
+fn health_of_peer(action: &Action, leaderless: Vec<u32>) -> Option<Input> {
+    let Action::CheckPeer(peer, _) = action else {
+        return None;
+    };
+    let health = PeerHealth {
+        is_sick: false,
+        knows_leader: true,
+        leaderless,
+    };
+    Some(Input::Responded(*peer, Some(health)))
+}
+
+#[test]
+fn a_lost_replica_keeps_its_node_unready_until_the_group_has_all_voters() {
+    let mut script = node_without_replica(|action| health_of_peer(action, Vec::new()));
+    let lost = Some(Unready::LostReplica(GroupId(0), 1));
+    script.run(2);
+    assert_eq!(script.health.last.unready, None, "the record may follow");
+    script.run(600);
+    assert_eq!(script.health.last.unready, lost);
+    script.missing.clear();
+    for (voters, standing, want) in [
+        (vec![2, 3], Standing::Absent, lost),
+        (vec![2, 3], Standing::Current, lost),
+        (vec![1, 2, 3], Standing::Replaying, lost),
+        (vec![1, 2, 3], Standing::Current, None),
+    ] {
+        (script.replicas.recorded, script.replicas.all[0].standing) = (voters, standing);
+        script.run(1);
+        assert_eq!(script.health.last.unready, want, "{standing:?}");
+    }
+}
+
+#[test]
+fn a_lost_replica_of_a_group_without_a_leader_is_reported_by_a_ready_node() {
+    let mut script = node_without_replica(|action| health_of_peer(action, vec![0]));
+    script.run(60);
+    assert_eq!(script.health.last.unready, None);
+    assert_eq!(script.health.last.lost_replicas, [GroupId(0)].into());
+}
+
+#[test]
+fn samples_find_a_watched_follower_that_is_behind_and_its_streams_end() {
+    const SLOW: GroupId = GroupId(700);
+    let follower = replica(Standing::Current, 2);
+    let mut script = Script::new(vec![follower; 1000]);
+    script.has_streams = true;
+    script.respond = |action| match *action {
+        Action::ListWatchedFollowers => Some(Input::Listed((0..1000).map(GroupId).collect())),
+        Action::TestFollower(SLOW) => Some(Input::TestFailed(SLOW)),
+        Action::TestFollower(group) => Some(Input::TestPassed(group)),
+        _ => None,
+    };
+    let is_test = |action: &&Action| matches!(action, Action::TestFollower(_));
+    assert_eq!(script.run(4).iter().filter(is_test).count(), 64);
+    script.run(60);
+    let streams = |group| script.health.last.streams(group, follower);
+    assert_eq!(streams(SLOW), Streams::Wait("is far behind its leader"));
+    assert_eq!(streams(GroupId(0)), Streams::Stay);
+}
+
+#[test]
+fn an_election_takes_a_line_and_so_do_a_thousand() {
+    let mut script = Script::new(Vec::new());
+    script.run(1);
+    let mut lines = |groups: u32| {
+        let elected = |id| (GroupId(id), (Term(4), node(2 + id % 2)));
+        script.elections = Elections((0..groups).map(elected).collect());
+        let actions = script.run(10).into_iter();
+        let lines = actions.filter_map(|action| match action {
+            Action::Log(change) => Some(change.to_string()),
+            _ => None,
+        });
+        lines.collect::<Vec<_>>()
+    };
+    assert_eq!(lines(1), ["node 2 is the leader of group 0 in term 4"]);
+    let want = "groups with a new leader: 1000 (ids 0, 1, 2, 3, 4 and more); node 2 leads 500; node 3 leads 500";
+    assert_eq!(lines(1000), [want]);
 }
 
 #[test]

@@ -65,6 +65,8 @@ pub struct Verdicts {
     pub long_replays: BTreeSet<GroupId>,
     /// The followers that had caught up, and now fail to apply a read index in time.
     pub behind: BTreeSet<GroupId>,
+    /// The groups that have lost their voter on this node, and have not replaced it yet.
+    pub lost_replicas: BTreeSet<GroupId>,
     /// For each peer, the groups led by this node in which the peer's voter makes no progress.
     pub stalled_voters: BTreeMap<NodeId, BTreeSet<GroupId>>,
     /// The groups whose calls keep failing on this node, each with the member at which the last call failed.
@@ -132,6 +134,7 @@ impl Verdicts {
             cut_off: BTreeSet::new(),
             long_replays: BTreeSet::new(),
             behind: BTreeSet::new(),
+            lost_replicas: BTreeSet::new(),
             stalled_voters: BTreeMap::new(),
             failing_calls: BTreeMap::new(),
         }
@@ -273,6 +276,9 @@ impl Verdicts {
         let has_remote_leader = replica.leader.is_some_and(|leader| leader != self.node);
         let has_better_member = has_remote_leader && !self.healthy_peers.is_empty();
         match self.obstacle(group, replica) {
+            Some(Obstacle::Behind | Obstacle::NearlyFull) if self.behind.contains(&group) => {
+                Streams::Wait("is far behind its leader")
+            }
             None | Some(Obstacle::NearlyFull | Obstacle::Behind | Obstacle::Leaderless) => {
                 Streams::Stay
             }

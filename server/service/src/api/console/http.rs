@@ -69,7 +69,12 @@ pub fn router(services: Router, console: Arc<Console>) -> Router {
             (header::CACHE_CONTROL, "no-cache"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
-        router = router.route(&path, get((headers, text)));
+        let mut methods = get((headers, text));
+        if path == "/" {
+            // HAProxy's bare `option httpchk` sends `OPTIONS /`, to which etcd responds with 200.
+            methods = methods.options(StatusCode::OK);
+        }
+        router = router.route(&path, methods);
     }
     for path in console_paths() {
         let handler = async move |State((services, node)), request| {

@@ -52,9 +52,9 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
                 "lacks its replica of {}",
                 groups(node.missing_replicas as usize)
             ),
-            "The directory records it as a voter. Its data directory may be an old copy.",
+            "Those groups lack a voter until it is replaced, so stop no other node. Its data directory may be an old copy.",
             remedy(
-                "The plan shows the replacement of the replicas, or what blocks it.",
+                "The plan shows the replacement of the replicas, or what blocks it. A pinned group needs `group manage`.",
                 command("cluster plan", nodes),
             ),
         );
@@ -226,7 +226,7 @@ pub fn broken_links(reports: &BTreeMap<u32, Report>) -> Vec<Problem> {
     problems.collect()
 }
 
-/// Returns the problem of a node that was removed from the cluster ("retired"), but still runs with replicas.
+/// Returns the problem of a node that was removed from the cluster ("retired"), but still runs.
 pub fn retired_but_running(id: u32, address: &str, replicas: u32) -> Problem {
     let cause = format!(
         "It answers at {address}, with replicas of {}. A client that reaches it may get old data.",

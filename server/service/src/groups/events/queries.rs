@@ -43,6 +43,12 @@ impl EventHub {
         self.node_state.lock().groups.keys().copied().collect()
     }
 
+    /// Returns a value that changes whenever the result of [`Self::groups`] does.
+    pub(crate) fn version_of_groups(&self) -> (usize, u64) {
+        let node_state = self.node_state.lock();
+        (node_state.groups.len(), node_state.deletions)
+    }
+
     /// Whether the group has a local replica, in any state.
     pub(crate) fn has_replica(&self, group: GroupId) -> bool {
         self.node_state.lock().groups.contains_key(&group)

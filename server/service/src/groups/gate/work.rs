@@ -29,6 +29,7 @@ use tonic::Status;
 
 use super::Gate;
 use crate::admission::{Cost, Permit};
+use crate::error::BackendError;
 use crate::groups::backend::Backend;
 
 /// The maximum staleness of the state from which a request's work is estimated.
@@ -146,16 +147,28 @@ impl<B: Backend> Gate<B> {
 
     /// Proposes a command. An expensive command keeps its concurrency permit until it is applied, even if its client has
     /// disconnected.
+    ///
+    /// A command that `is_repeatable`, such as the renewal of a lease, is proposed once more if its outcome is unknown.
     pub(super) async fn propose_command(
         &self,
         group: GroupId,
         command: Bytes,
         permit: &Permit<'_>,
         expensive: &ExpensivePermit,
+        is_repeatable: bool,
     ) -> Result<ApplyOutcome, Status> {
         let Some(concurrency_permit) = expensive.clone() else {
             let timeline = Some(&permit.timeline);
-            return Ok(self.backend.propose(group, command, timeline).await?);
+            let copy = is_repeatable.then(|| command.clone());
+            return Ok(
+                match (self.backend.propose(group, command, timeline).await, copy) {
+                    // The outcome is unknown, and the command may have been lost with its leader.
+                    (Err(BackendError::Timeout), Some(copy)) => {
+                        Box::pin(self.backend.propose(group, copy, timeline)).await?
+                    }
+                    (outcome, _) => outcome?,
+                },
+            );
         };
         let (backend, timeline) = (Arc::clone(&self.backend), Arc::clone(&permit.timeline));
         let proposed = tokio::spawn(async move {

@@ -70,6 +70,7 @@ impl<B: Backend> Gate<B> {
             Box::pin(self.await_format(group, format)).await?;
         }
         let max_bytes = self.settings().max_request_bytes;
+        let is_repeatable = matches!(request, command::Request::LeaseRenew(_));
         let command = encode_within(caller, request, max_bytes).map_err(refused)?;
         // The request's trace records that the admission checks end here.
         permit.stamp(&[Stage::Admission]);
@@ -82,6 +83,7 @@ impl<B: Backend> Gate<B> {
                     self.add_requested_name(command),
                     &permit,
                     &expensive_permit,
+                    is_repeatable,
                 )
                 .await;
             pending.end(outcome.as_ref().err());

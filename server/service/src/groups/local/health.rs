@@ -36,6 +36,7 @@ pub(super) struct Monitor {
     /// Signals an input that must not wait for the next periodic step.
     urgent: Notify,
     verdicts: RwLock<Arc<Verdicts>>,
+    missing_replicas: Mutex<observe::MissingReplicas>,
 }
 
 /// The state machine, and the output of its steps.
@@ -59,6 +60,7 @@ impl Monitor {
             inputs: Mutex::default(),
             urgent: Notify::new(),
             verdicts: RwLock::new(Arc::new(Verdicts::new(settings.node))),
+            missing_replicas: Mutex::default(),
         }
     }
 }
@@ -121,7 +123,12 @@ impl HostBackend {
         // `has_room` tells whether the Raft log has free disk space.
         let disk = host::observe_disk(&self.host, || self.host.has_room());
         // `unsettled` lists the local replicas that are not in normal service, such as those without a leader.
-        self.events.unsettled().health_for_peer(disk)
+        let mut unsettled = self.events.unsettled();
+        // This node knows no leader of a group whose replica it has lost.
+        let verdicts = self.verdicts();
+        let lost = verdicts.lost_replicas.iter();
+        (unsettled.leaderless).extend(lost.filter(|group| self.events.leader(**group).is_none()));
+        unsettled.health_for_peer(disk)
     }
 
     /// Queues a peer's notice about its disk space. If the peer's disk has become full, or is no longer full, a step runs at once.

@@ -1,4 +1,4 @@
-//! Runs `cluster status --check`, which prints one screen of `top` and fails if any group cannot accept writes.
+//! Runs `cluster status --check`, which prints one screen of `top` and fails if any group cannot accept writes or has lost a replica.
 
 use multiraft_proto::console::Health;
 use multiraft_server_client::Options;
@@ -44,7 +44,8 @@ async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
     Ok(best_view)
 }
 
-/// Returns a message if a group cannot accept writes, or if the directory (the cluster's metadata group) has no leader.
+/// Returns a message if a group cannot accept writes, if a running node has lost a replica, or if the directory (the cluster's metadata
+/// group) has no leader.
 fn describe_outage(View { overview, survey }: &View) -> Option<String> {
     // `unpack` decodes each group's id and health.
     let states = overview.groups.iter().flat_map(unpack);
@@ -53,6 +54,10 @@ fn describe_outage(View { overview, survey }: &View) -> Option<String> {
     let unwritable_count = leaderless.count() + overview.stopped_groups as usize;
     if unwritable_count > 0 {
         return Some(format!("{} cannot take writes", groups(unwritable_count)));
+    }
+    if let Some(node) = overview.nodes.iter().find(|it| it.missing_replicas > 0) {
+        let (id, count) = (node.node_id, node.missing_replicas as usize);
+        return Some(format!("node {id} lacks its replica of {}", groups(count)));
     }
     // `survey` is the state of the directory, if the cluster has one. Leader id 0 means that there is no leader.
     let is_directory_leaderless = survey.as_ref().is_some_and(|survey| survey.leader == 0);

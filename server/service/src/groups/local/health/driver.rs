@@ -68,6 +68,9 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::TestFollower(group) => {
                     drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
                 }
+                Action::ListWatchedFollowers => {
+                    drop(tasks.spawn_boxed(list_watched_followers(node.clone())));
+                }
                 // Stop or resume requesting leaderships, or transfer all of them.
                 Action::Shift(shift) => host_driver.shift(shift).await,
                 Action::Transfer(group, successor) => {
@@ -138,6 +141,20 @@ async fn test_read_index(node: NodeParts, group: GroupId) -> Input {
         Ok(_) => Input::TestPassed(group),
         Err(_) => Input::TestFailed(group),
     }
+}
+
+/// Lists the followers that have open client streams, and that may lack entries or have not applied them.
+async fn list_watched_followers(node: NodeParts) -> Input {
+    let summaries = node.host.survey(&[]).await.into_iter();
+    let active = summaries.filter(|summary| !summary.is_resting || summary.unapplied > 0);
+    let followers = active.filter(|summary| summary.leader != Some(node.about.node));
+    let groups = followers.map(|summary| summary.group);
+    let outages = &node.gate.outages;
+    Input::Listed(
+        groups
+            .filter(|group| outages.has_streams_of(*group))
+            .collect(),
+    )
 }
 
 /// Reads the followers' progress in the groups that this node leads: in all of them, or in those with a lagging follower.

@@ -7,17 +7,18 @@
 //! records, and `catalog()` reads that copy. A node is *enrolled* once the directory has a record of it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use multiraft_engine::raft::membership::Configuration;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::cluster::group_record::State;
 use multiraft_server_cluster::internal::follow::search_targets;
 use multiraft_server_cluster::internal::health::{
-    Enrolment, Lookups, Observations, Replica, Standing,
+    Enrolment, Lookups, Observations, RecordedVoters, Replica, Standing,
 };
 use multiraft_server_cluster::internal::route::is_staying_voter;
 use multiraft_server_cluster::internal::seats::{self, Unhealed, check_healed};
-use multiraft_server_cluster::is_directory;
+use multiraft_server_cluster::{is_directory, is_live, position};
 use multiraft_transport::credentials::SEAT_STRIDE;
 
 use super::HostBackend;
@@ -40,6 +41,7 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
         Enrolment::None
     };
     let inputs = std::mem::take(&mut *backend.monitor.inputs.lock());
+    let is_retired = backend.catalog().is_retired(node.about.node.get());
     Observations {
         has_started: false, // `NodeParts::evaluate_health` sets it
         disk: observe_disk(&node.host, || node.host.has_room()),
@@ -50,6 +52,10 @@ pub(super) fn observe(node: &NodeParts) -> Observations<'_> {
         is_shut_out: node.transport.is_shut_out(),
         enrolment,
         has_conflicting_records: backend.records.is_in_conflict(),
+        is_retired,
+        missing: backend.missing_replicas(),
+        has_streams: node.gate.outages.has_streams(),
+        elections: node.events.take_elections(),
         // The replicas that are not in normal service, such as those without a leader.
         unsettled: node.events.unsettled(),
         failing_calls: backend.attempts.failing(),
@@ -85,6 +91,17 @@ impl Lookups for NodeParts {
         nodes
     }
 
+    fn recorded_voters(&self, group: GroupId) -> Option<RecordedVoters> {
+        let catalog = self.gate.backend().catalog();
+        let record = catalog.group(group.0).filter(|record| is_live(record))?;
+        let is_former_directory = is_directory(group.0) && catalog.directory() != Some(record);
+        let voters = record.nodes.iter().copied().filter_map(NodeId::new);
+        (!is_former_directory).then(|| RecordedVoters {
+            voters: voters.collect(),
+            is_complete: record.nodes.len() >= record.voters as usize,
+        })
+    }
+
     /// Fails until the replicas that were lost with this machine's previous disk have been replaced.
     ///
     /// The check needs a seat and a directory. The cluster is known to have a directory if the node has `--join` or is enrolled.
@@ -97,6 +114,14 @@ impl Lookups for NodeParts {
             Identity::Seat(_) | Identity::Node(_) => Ok(()),
         }
     }
+}
+
+/// The last result of [`HostBackend::missing_replicas`].
+#[derive(Default)]
+pub(super) struct MissingReplicas {
+    /// The versions of the records and of the list of local replicas, from which the result was computed.
+    versions: ((u32, u64), (usize, u64)),
+    groups: Arc<[GroupId]>,
 }
 
 impl HostBackend {
@@ -120,7 +145,22 @@ impl HostBackend {
     }
 
     /// Returns the groups that have no local replica, although the directory lists this node as a voter that is not being removed.
-    pub(crate) fn missing_replicas(&self) -> Vec<GroupId> {
+    pub(crate) fn missing_replicas(&self) -> Arc<[GroupId]> {
+        let mut cached = self.monitor.missing_replicas.lock();
+        let records_version = self.records.cluster().as_ref().map(position);
+        let versions = (
+            records_version.unwrap_or_default(),
+            self.events.version_of_groups(),
+        );
+        if cached.versions != versions {
+            let groups = self.find_missing_replicas();
+            *cached = MissingReplicas { versions, groups };
+        }
+        Arc::clone(&cached.groups)
+    }
+
+    fn find_missing_replicas(&self) -> Arc<[GroupId]> {
+        let node = self.node_info.node;
         let (local_groups, catalog) = (self.events.groups(), self.catalog());
         // The directory has a group record too. Its recovery creates a new group and leaves the former record behind, so only the
         // current directory counts.
@@ -128,7 +168,12 @@ impl HostBackend {
             .groups()
             .filter(|record| !is_directory(record.group_id));
         let expected = ordinary_groups.chain(catalog.directory()).filter(|record| {
-            record.state() == State::Active && is_staying_voter(record, self.node_info.node)
+            // A new group can be active before its last initial member has created its replica.
+            let will_bootstrap = || {
+                record.founders.contains(&node.get())
+                    && !self.events.has_left(GroupId(record.group_id))
+            };
+            record.state() == State::Active && is_staying_voter(record, node) && !will_bootstrap()
         });
         let expected = expected.map(|record| GroupId(record.group_id));
         expected

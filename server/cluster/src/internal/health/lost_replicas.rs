@@ -1,0 +1,80 @@
+//! Tracks the replicas that this node has lost, until their groups have all their voters again. `Health::step` calls it.
+//!
+//! A replica is *missing* if the group's record lists this node as a voter, and the node has no replica. A replica that stays missing is
+//! *lost*. The cluster then removes the voter, and adds a new one. The node fails its readiness check until both steps have ended:
+//!
+//! 1. A node gives up its replicas after a conflict.
+//! 2. Its groups have two of three voters, and the node reports that it is ready.
+//! 3. A rolling update stops the next node, and those groups lose their quorum.
+//!
+//! A group without a leader does not keep the node unready. It cannot add a voter, and the stop of another node costs it nothing.
+//! One such group could otherwise take all its nodes out of their load balancer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use multiraft_engine::raft::membership::Configuration;
+use multiraft_engine::types::GroupId;
+
+use super::peers::Peers;
+use super::timing::FirstSeenTimes;
+use super::{Standing, StepContext, Verdicts};
+
+/// A lost replica keeps the node unready for this long after a member has last reported a leader of its group.
+const LEADERLESS_GRACE_TIME: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Default)]
+pub(super) struct LostReplicas {
+    missing: FirstSeenTimes<GroupId>,
+    /// The lost replicas, each with the last time at which its group may have had a leader.
+    lost: BTreeMap<GroupId, Duration>,
+}
+
+impl LostReplicas {
+    pub fn is_empty(&self) -> bool {
+        self.lost.is_empty()
+    }
+
+    /// Sets [`Verdicts::lost_replicas`], and returns the first of their groups that has a leader.
+    ///
+    /// A record follows an operator's removal of a member with a short delay, so a ready node waits before it counts a replica as lost.
+    /// A node that is not ready counts it at once, so that it is not ready for a moment between two reasons.
+    pub fn step(
+        &mut self,
+        context: StepContext,
+        is_ready: bool,
+        peers: &Peers,
+        verdicts: &mut Verdicts,
+    ) -> Option<GroupId> {
+        let StepContext { now, observed, .. } = context;
+        self.missing.update(now, observed.missing.iter().copied());
+        for &group in observed.missing.iter() {
+            if !is_ready || self.missing.age(now, group) > context.settings.settling_time() {
+                self.lost.entry(group).or_insert(now);
+            }
+        }
+        self.lost.retain(|&group, led_at| {
+            let Some(recorded) = observed.lookups.recorded_voters(group) else {
+                return false;
+            };
+            let replica = observed.lookups.replica(group);
+            let is_refilled = if recorded.voters.contains(&context.settings.node) {
+                matches!(replica.standing, Standing::Current | Standing::Witness)
+            } else {
+                recorded.is_complete
+            };
+            let members = Configuration {
+                voters: recorded.voters,
+                ..Configuration::default()
+            };
+            if peers.any_knows_leader(group, &members, Duration::ZERO) {
+                *led_at = now;
+            }
+            !is_refilled
+        });
+        verdicts.lost_replicas = self.lost.keys().copied().collect();
+        let mut lost = self.lost.iter();
+        let working = lost.find(|(_, led_at)| now < **led_at + LEADERLESS_GRACE_TIME);
+        working.map(|(group, _)| *group)
+    }
+}
