@@ -8,9 +8,10 @@ on_request=(a_release_build_does_the_same a_kubernetes_api_server_finds_an_etcd)
 # The settings for repeated debug builds. An optimised build must not get them.
 incremental=(CARGO_INCREMENTAL=1 CARGO_PROFILE_DEV_CODEGEN_UNITS=256)
 
+# `tool_table` may name a file with further tools.
 install_tools() {
     mkdir -p "$cache"
-    PATH=$(flock "$cache/install.lock" .ci/install 9>&-)
+    PATH=$(flock "$cache/install.lock" .ci/install ${tool_table:+"$tool_table"} 9>&-)
     # Debian's Go is old, and fetches the version that go.mod asks for.
     [ "$(command -v go)" != /usr/bin/go ] || export GOTOOLCHAIN=auto
 }

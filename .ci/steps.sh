@@ -28,6 +28,10 @@ third_tier=(
     etcd3gw_and_tooz
     # The runbooks with the Debian package
     a_cluster_of_packaged_machines_is_mended_by_the_manual
+    a_cluster_is_well_after_each_remedy
+    # Other platforms
+    a_node_follows_the_memory_limits_of_cgroup_v2
+    a_backup_outlasts_the_unusual_responses_of_s3_servers
 )
 # This test mostly waits. In its turn it would run alone at the end, so it starts beside the first ignored tests.
 short_campaign=a_sick_node_hurts_no_tenant

@@ -78,6 +78,7 @@ def grow(cluster):
         assert f"\n{name}" in page, name
     yield "checks", checks(one, "/readyz?verbose", "/livez?verbose=1", "/livez/serializable_read", "/readyz/data_corruption", "/readyz/x")
     pages = "/health", "/livez", "/readyz", "/readyz/data_corruption", "/version", "/metrics"
+    yield "HAProxy's bare check", one.client.page("/", "OPTIONS")[0]
     yield "methods", [one.client.page(path, method)[0] for path in pages for method in ("OPTIONS", "POST")]
     add([one, two], two, "--learner")
     yield "a learner's checks", checks(two, "/readyz/non_learner", "/readyz?exclude=linearizable_read", "/livez")

@@ -129,8 +129,8 @@ class Process:
 class Node(Process):
     """A node on loopback ports."""
 
-    def __init__(self, number, *flags):
-        self.id, self.data = number, Path(f"node-{number}")
+    def __init__(self, number, *flags, folder="."):
+        self.id, self.data = number, Path(folder, f"node-{number}")
         self.port = BASE_PORT + 3 * number
         self.api, self.metrics = f"127.0.0.1:{self.port}", f"127.0.0.1:{self.port + 2}"
         self.arguments = ["serve", "--node", number, "--data-dir", self.data, "--api-port", self.port]

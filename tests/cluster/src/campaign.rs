@@ -23,6 +23,7 @@
 //! | Leases, locks | A lease lasts as long as each renewal has promised. A lock has one holder. |
 //! | Streams | No watch or free lock is silent for `--silence` (5 s) while its group commits. A watch ends only with a status after which etcd's clients resume. |
 //! | Availability | Each tenant gets a put, a get and the put's watch event through each healthy node, and through all nodes if all are slow. |
+//! | Failed calls | Of four stalls of one node, at most two fail puts at healthy members. Values of 1 MB on a link of 4 Mbit/s fail none. |
 //! | Truth | `top` at each healthy node names the sick one, and a cell that fails or hangs meets an alert's condition. A node whose replicas can work may serve all tenants instead. |
 //! | Replacement | Each replica of the canary works, or is replaced, while one node fails or hangs for long. Sick snapshots only delay a move. |
 //! | Readiness | Beside one sick node, exactly the nodes that answer a read are ready, but a stuck or failed one need not be. Some node is ready while reads succeed. |
@@ -52,6 +53,7 @@ mod setup;
 mod sickness;
 mod streams;
 mod table;
+mod unsteady;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +95,8 @@ const WALK_ROUNDS: usize = 16;
 #[derive(Debug, Clone, Parser)]
 pub struct Options {
     /// Faults, separated by commas: cells as `WHAT:HOW:WHERE:LENGTH`, in which an empty or missing part matches each value,
-    /// or hung-disk, slow-disk, full-disk, mute, deaf, pause, short-pause, damage, no-files, kill, kill-all and lost-volume.
+    /// or hung-disk, slow-disk, full-disk, mute, deaf, pause, short-pause, damage, no-files, kill, kill-all, lost-volume, flap
+    /// and low-bandwidth.
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Selection>,
     /// Play each fault once and in order, and go on with a new cluster after a failure. The defaults become 3 tenants,

@@ -10,6 +10,9 @@ use tokio::time::Instant;
 /// The largest packet that passes a link with a wrong MTU.
 const PACKET_BYTES: usize = 1450;
 
+/// The longest time for which a piece waits behind others on a link with a limited rate.
+const QUEUE_TIME: Duration = Duration::from_millis(50);
+
 /// All connections over a link share its faults and its rate.
 #[derive(Debug)]
 pub struct Link {
@@ -89,6 +92,14 @@ impl Link {
             self.disturbed.fetch_add(1, Ordering::Relaxed);
         }
         *idle_at + state.delay
+    }
+
+    /// Waits while the link has more than a router's queue to send at its rate. The sender's kernel keeps the rest.
+    pub async fn has_queue_space(&self) {
+        let idle_at = *self.idle_at.lock();
+        if idle_at > Instant::now() + QUEUE_TIME {
+            tokio::time::sleep_until(idle_at - QUEUE_TIME).await;
+        }
     }
 
     /// Waits while the link is cut.

@@ -4,6 +4,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -15,6 +16,9 @@ use crate::link::Link;
 
 /// What a connection passes on at once.
 pub const PIECE_BYTES: usize = 16 << 10;
+
+/// The kernel would let a receive buffer grow to megabytes, which a heartbeat on a slow link could not overtake.
+const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 
 /// Runs `carry` for each connection to a new port, with its source address. All connections end with the returned task.
 pub async fn listen<F: Future<Output = ()> + Send + 'static>(
@@ -45,6 +49,12 @@ pub async fn relay(
     let Ok(mut acceptor) = TcpStream::connect(address).await else {
         return; // the node is down
     };
+    for socket in [&dialler, &acceptor] {
+        // The call fails only for a socket that has ended, which the copy below notices.
+        SockRef::from(socket)
+            .set_recv_buffer_size(RECEIVE_BUFFER_BYTES)
+            .ok();
+    }
     let quick = (dialler.set_nodelay(true), acceptor.set_nodelay(true));
     if quick.0.and(quick.1).is_err() || acceptor.write_all(hello).await.is_err() {
         return;
@@ -79,6 +89,7 @@ async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, [there, back, por
             }
             let arrives = there.arrival(bytes).max(port.arrival(bytes));
             slot.send((arrives, piece[..bytes].to_vec()));
+            there.has_queue_space().await;
         }
         drop(sender);
         std::future::pending::<()>().await;

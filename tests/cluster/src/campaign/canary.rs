@@ -27,7 +27,7 @@ pub const CANARY: &str = "canary";
 pub const PROBE: u32 = 0;
 /// The key that the canary's watchers follow.
 pub const BEAT: u32 = 1;
-const FILLER: u32 = 2;
+pub const FILLER: u32 = 2;
 const COLD_KEYS: std::ops::Range<u32> = 1000..1512;
 const TXN_PUTS: usize = 128;
 /// A group keeps at most 1 MiB of stored changes in memory.
@@ -190,7 +190,7 @@ impl Campaign {
 }
 
 /// Returns the revision of the last write.
-async fn write(client: &Client, keys: &[u32], value_bytes: usize) -> Result<i64, Status> {
+pub async fn write(client: &Client, keys: &[u32], value_bytes: usize) -> Result<i64, Status> {
     let put = |key: &u32| RequestOp {
         request: Some(Request::RequestPut(PutRequest {
             key: key.to_string().into(),

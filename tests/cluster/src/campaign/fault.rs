@@ -45,6 +45,14 @@ impl Fault {
         self.cell().is_some_and(property)
     }
 
+    /// Whether the node stays in service. Such a fault has checks of its own, and no operations.
+    pub fn is_unsteady(self) -> bool {
+        matches!(
+            self,
+            Self::Sickness(Sickness::Flap | Sickness::LowBandwidth)
+        )
+    }
+
     /// Whether a sick node certainly has a replica that does not work.
     pub fn disables_replicas(self) -> bool {
         match self {

@@ -47,6 +47,7 @@ pub fn draw(seed: u64, options: &Options) -> Vec<Round> {
     let round = |fault: Fault| {
         let count = match fault {
             Fault::LOST_VOLUME => 0,
+            _ if fault.is_unsteady() => 0,
             _ if fault.is(Cell::may_stop_service) => 1,
             _ => OPERATIONS,
         };
@@ -97,7 +98,7 @@ impl Round {
         node == self.node
             && matches!(
                 self.fault,
-                Fault::Sickness(Sickness::Pause | Sickness::ShortPause)
+                Fault::Sickness(Sickness::Pause | Sickness::ShortPause | Sickness::Flap)
             )
     }
 
@@ -123,6 +124,8 @@ impl Campaign {
         let mut candidates: Vec<_> = NODES.collect();
         if let Some(cell) = round.fault.cell() {
             (round.peer, candidates) = self.aim(cell, &round).await?;
+        } else if round.fault.is_unsteady() {
+            candidates = vec![self.steady_leader().await?];
         }
         let members = persist("the records", self.patience(), || self.members()).await?;
         // The first operation takes one of the node's tenants, and the checks need another.
@@ -254,7 +257,8 @@ impl Campaign {
             let disturbed = self.disturbed(round);
             self.sicken(round, &hosted, &mut calls).await?;
             self.cluster.note(format!("{round} has begun"));
-            let is_observed = round.fault != Fault::Sickness(Sickness::ShortPause);
+            let is_observed =
+                round.fault != Fault::Sickness(Sickness::ShortPause) && !round.fault.is_unsteady();
             if is_observed {
                 let untouched: Vec<usize> = self
                     .slots()

@@ -19,6 +19,7 @@ use tokio::time::sleep;
 use super::clients::By;
 use super::fault::Fault;
 use super::round::Round;
+use super::unsteady::LOW_BYTES_PER_SECOND;
 use super::{Campaign, RETRY};
 use crate::directory::persist;
 use crate::harm::Harm;
@@ -46,6 +47,10 @@ pub enum Sickness {
     KillAll,
     /// A seat restarts with an empty disk. The fault lasts beyond `--dead-after`.
     LostVolume,
+    /// SIGSTOP for three seconds, four times.
+    Flap,
+    /// The node sends at 4 Mbit/s to each peer.
+    LowBandwidth,
 }
 
 impl Round {
@@ -56,9 +61,13 @@ impl Round {
             Fault::Sickness(Sickness::Pause | Sickness::ShortPause) => vec![Harm::Pause(node)],
             Fault::Sickness(Sickness::NoFiles) => vec![Harm::NoFiles(node)],
             Fault::Sickness(Sickness::Kill) => vec![Harm::Kill(node)],
-            Fault::Sickness(Sickness::Damage | Sickness::KillAll | Sickness::LostVolume) => {
-                Vec::new()
+            Fault::Sickness(Sickness::LowBandwidth) => {
+                let outward = cluster.links(|from, _| from == node);
+                vec![Harm::Throttle(outward, LOW_BYTES_PER_SECOND)]
             }
+            Fault::Sickness(
+                Sickness::Damage | Sickness::KillAll | Sickness::LostVolume | Sickness::Flap,
+            ) => Vec::new(),
         };
         self.sick().flat_map(of_node).collect()
     }
@@ -95,6 +104,10 @@ impl Campaign {
                 for other in round.healthy() {
                     self.restart(cluster.node(other))?;
                 }
+            }
+            Sickness::Flap => self.verdict("failed calls", self.flap(round).await),
+            Sickness::LowBandwidth => {
+                self.verdict("failed calls", self.send_large_values(round).await);
             }
             Sickness::Pause | Sickness::ShortPause | Sickness::Kill => {}
         }
