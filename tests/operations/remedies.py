@@ -394,7 +394,7 @@ def play(slots, steps, options):
         steps(cluster)
         cluster.check()
         print(f"passed: {steps.__name__}", flush=True)
-    except Exception:
+    except Exception:  # noqa: BLE001 - the other rows go on, and the test fails at its end
         ends = [f"--- {node.log}\n" + "\n".join(node.log.read_text().splitlines()[-10:]) for node in cluster.nodes]
         return "\n".join([f"FAILED: {steps.__name__}", traceback.format_exc(), *ends])
     finally:
