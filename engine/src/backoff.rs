@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::RngExt;
 
 /// A delay that doubles after each attempt, up to a maximum.
 pub struct Backoff {

@@ -36,7 +36,7 @@ impl Budget {
         };
         let reserved_bytes = &self.reserved_bytes;
         reserved_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_if_within_limit)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add_if_within_limit)
             .ok()?;
         let budget = Arc::clone(self);
         Some(Charge { budget, bytes })

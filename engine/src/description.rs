@@ -84,7 +84,7 @@ impl Description {
         Self {
             standing: Standing::Lost,
             is_witness: last.as_ref().is_some_and(|last| last.is_witness),
-            membership: last.map(|last| last.membership).unwrap_or_default(),
+            membership: last.map_or_default(|last| last.membership),
         }
     }
 

@@ -153,7 +153,7 @@ impl<T, const INLINE: usize> FromIterator<T> for SmallQueue<T, INLINE> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

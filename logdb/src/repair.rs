@@ -224,7 +224,7 @@ impl<'a> Survey<'a> {
             let last_description = state
                 .map(|state| &*state.meta)
                 .filter(|meta| !meta.is_empty());
-            let hard_state = state.map(|state| state.hard_state).unwrap_or_default();
+            let hard_state = state.map_or_default(|state| state.hard_state);
             QuarantinedGroup::new(*id, &describe(*id, last_description), hard_state)
         };
         let mut repairs = self.earlier_repairs.clone();

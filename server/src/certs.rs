@@ -45,8 +45,8 @@ const PEER_CA: &str = "peer-ca";
 /// The validity period of a CA, in days.
 pub(crate) const AUTHORITY_DAYS: u16 = 3650;
 /// A certificate is backdated by this time, because the clocks of hosts can differ.
-const CLOCK_SKEW: Duration = Duration::from_secs(60 * 60);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const CLOCK_SKEW: Duration = Duration::from_hours(1);
+const DAY: Duration = Duration::from_hours(24);
 
 impl CertsSubcommand {
     pub(crate) fn run(&self) -> Result<(), Failure> {

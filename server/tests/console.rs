@@ -19,7 +19,7 @@ use multiraft_proto::etcdserverpb::lease_client::LeaseClient;
 use multiraft_proto::etcdserverpb::{LeaseGrantRequest, PutRequest};
 use multiraft_tests_harness::Running;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 

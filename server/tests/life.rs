@@ -60,10 +60,9 @@ async fn a_cluster_lives_under_load_and_loses_no_acknowledged_write() {
     load.holds([&nodes[5]]).await;
 
     println!("all nodes are restarted, one after the other");
-    for at in 0..6 {
-        let (drained, text) = multiraft(&[&cluster.nodes[at]], &["node", "drain"]);
+    for node in &mut cluster.nodes[..6] {
+        let (drained, text) = multiraft(&[node], &["node", "drain"]);
         assert!(drained, "{text}");
-        let node = &mut cluster.nodes[at];
         assert_eq!(node.stop(), Some(0), "node {} stops in good order", node.id);
         node.start();
         node.channel().await;

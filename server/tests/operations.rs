@@ -41,122 +41,122 @@ fn passes_with(name: &str, arguments: &[&str]) {
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and curl"]
+#[ignore = "needs Python 3.15 and curl"]
 fn the_commands_flags_calls_and_routes_of_every_release_are_still_there() {
     passes("interface");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_and_a_roll_back_lose_no_write() {
     passes_with("upgrade", &["09a7341"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_a51012b_and_a_roll_back_lose_no_write() {
     passes_with("upgrade", &["a51012b"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn tenants_come_and_go_during_a_rolling_upgrade_with_a_directory() {
     passes_with("upgrade_directory", &["a51012b"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11, root and Debian with systemd"]
+#[ignore = "needs Python 3.15, root and Debian with systemd"]
 fn a_cluster_of_packaged_machines_is_mended_by_the_manual() {
     passes("runbook");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, root, Go, Helm, Prometheus, kubectl and kube-apiserver"]
+#[ignore = "needs Python 3.15, root, Go, Helm, Prometheus, kubectl and kube-apiserver"]
 fn an_api_server_accepts_the_chart_and_runs_as_a_tenant_of_kamaji() {
     let clients = crate::support::judge::build_go("etcd/clients").unwrap();
     passes_with("kubernetes", &[clients.to_str().unwrap()]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11, root, xfsprogs and strace"]
+#[ignore = "needs Python 3.15, root, xfsprogs and strace"]
 fn a_refill_a_stop_and_deletions_survive_power_cuts() {
     passes("power_cuts");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and Prometheus"]
+#[ignore = "needs Python 3.15 and Prometheus"]
 fn alerts_and_dashboard_find_their_metrics() {
     passes("monitoring");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and Prometheus"]
+#[ignore = "needs Python 3.15 and Prometheus"]
 fn alerts_on_the_metrics_of_etcd_fire_and_clear_for_one_group() {
     passes("etcd_alerts");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, PostgreSQL and user namespaces"]
+#[ignore = "needs Python 3.15, PostgreSQL and user namespaces"]
 fn patroni_bootstraps_replicates_and_switches_over_while_nodes_die() {
     passes("patroni");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 with venv"]
+#[ignore = "needs Python 3.15 with venv"]
 fn etcd3gw_and_tooz_keep_their_watches_and_locks_when_a_leader_dies() {
     passes("openstack");
 }
 
 #[test]
-#[ignore = "needs Python 3.11"]
+#[ignore = "needs Python 3.15"]
 fn the_gateway_has_the_routing_and_the_guards_of_grpc() {
     passes("gateway");
 }
 
 #[test]
-#[ignore = "needs Python 3.11"]
+#[ignore = "needs Python 3.15"]
 fn the_options_of_a_group_hold_on_all_replicas() {
     passes("group_options");
 }
 
 #[test]
-#[ignore = "needs Python 3.11"]
+#[ignore = "needs Python 3.15"]
 fn a_cluster_places_routes_and_heals_its_groups() {
     passes("cluster");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, openssl and kube-apiserver"]
+#[ignore = "needs Python 3.15, openssl and kube-apiserver"]
 fn a_kubernetes_api_server_works_while_its_group_moves_and_is_restored() {
     passes("moving_tenant");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, curl, SeaweedFS and etcd"]
+#[ignore = "needs Python 3.15, curl, SeaweedFS and etcd"]
 fn a_backup_in_s3_outlasts_an_outage_and_starts_an_etcd() {
     passes("backup_s3");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, curl and SeaweedFS"]
+#[ignore = "needs Python 3.15, curl and SeaweedFS"]
 fn a_backup_outlasts_the_unusual_responses_of_s3_servers() {
     passes("backup_s3_faults");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and root"]
+#[ignore = "needs Python 3.15 and root"]
 fn a_cluster_is_well_after_each_remedy() {
     passes("remedies");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, Debian, qemu, busybox and kmod"]
+#[ignore = "needs Python 3.15, Debian, qemu, busybox and kmod"]
 fn a_node_follows_the_memory_limits_of_cgroup_v2() {
     passes("cgroup_v2");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, openssl and curl"]
+#[ignore = "needs Python 3.15, openssl and curl"]
 fn the_program_stands_in_for_etcd() {
     passes("drop_in");
 }
@@ -167,103 +167,103 @@ fn passes_beside_etcd(name: &str) {
 }
 
 #[test]
-#[ignore = "needs Python 3.11, openssl and Go"]
+#[ignore = "needs Python 3.15, openssl and Go"]
 fn etcds_procedures_have_etcds_outcomes() {
     passes_beside_etcd("etcd_procedures");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, openssl and Go"]
+#[ignore = "needs Python 3.15, openssl and Go"]
 fn etcds_settings_have_etcds_meaning() {
     passes_beside_etcd("etcd_settings");
 }
 
 #[test]
-#[ignore = "needs Python 3.11, openssl, curl, iproute2 and user namespaces"]
+#[ignore = "needs Python 3.15, openssl, curl, iproute2 and user namespaces"]
 fn an_etcd_member_serves_each_url() {
     passes("etcd_listeners");
 }
 
 #[test]
-#[ignore = "needs Python 3.11"]
+#[ignore = "needs Python 3.15"]
 fn an_etcd_member_survives_a_start_script_that_replaces_it() {
     passes("etcd_start_script");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn etcd_members_of_a51012b_are_upgraded_and_rolled_back() {
     passes_with("etcd_upgrade", &["a51012b"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn etcd_members_of_e2537ba_are_upgraded_and_rolled_back() {
     passes_with("etcd_upgrade", &["e2537ba"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_e2537ba_keeps_writes_leaders_and_bootstraps() {
     passes_with("upgrade", &["e2537ba"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_e2537ba_with_a_directory_serves_tenants() {
     passes_with("upgrade_directory", &["e2537ba"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_9491041_keeps_writes_and_protects_its_volumes() {
     passes_with("upgrade", &["9491041"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_9491041_with_a_directory_serves_tenants() {
     passes_with("upgrade_directory", &["9491041"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn etcd_members_of_9491041_are_upgraded_and_rolled_back() {
     passes_with("etcd_upgrade", &["9491041"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_ad395cf_keeps_writes_and_protects_its_volumes() {
     passes_with("upgrade", &["ad395cf"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn a_rolling_upgrade_from_ad395cf_with_a_directory_serves_tenants() {
     passes_with("upgrade_directory", &["ad395cf"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and the git history"]
+#[ignore = "needs Python 3.15 and the git history"]
 fn etcd_members_of_ad395cf_are_upgraded_and_rolled_back() {
     passes_with("etcd_upgrade", &["ad395cf"]);
 }
 
 #[test]
-#[ignore = "needs Python 3.11"]
+#[ignore = "needs Python 3.15"]
 fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
     passes("documents");
 }
 
 #[test]
-#[ignore = "needs Python 3.11"]
+#[ignore = "needs Python 3.15"]
 fn messages_fit_a_terminal_while_data_and_commands_stay_whole() {
     passes("terminal");
 }
 
 #[test]
-#[ignore = "needs Python 3.11 and grpcurl"]
+#[ignore = "needs Python 3.15 and grpcurl"]
 fn the_walk_through_of_the_node_api_works() {
     passes("node_api");
 }

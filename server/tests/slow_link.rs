@@ -14,7 +14,7 @@ use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest};
 use multiraft_proto::node::event::Event as Kind;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 

@@ -56,10 +56,7 @@ impl AddressBook {
         let mut entries = self.entries.lock();
         let mut old_entries = std::mem::take(&mut *entries);
         for (node, recorded) in addresses {
-            let seen = old_entries
-                .remove(&node)
-                .map(|entry| entry.seen)
-                .unwrap_or_default();
+            let seen = old_entries.remove(&node).map_or_default(|entry| entry.seen);
             entries.insert(node, Entry { recorded, seen });
         }
     }

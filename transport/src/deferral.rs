@@ -152,7 +152,7 @@ mod tests {
     use multiraft_engine::block::{Block, EntryKind};
     use multiraft_engine::types::{GroupId, Index, NodeId, Term};
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -250,7 +250,7 @@ mod tests {
     use multiraft_engine::raft::message::Message;
     use multiraft_engine::types::{NodeId, Term};
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -15,7 +15,7 @@ use multiraft::settings::{Config, LogOptions, ReadMode};
 use multiraft::{MemberRole, Node, StartError};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 
 use crate::support::{Counts, Site};

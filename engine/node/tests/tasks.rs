@@ -10,7 +10,7 @@ use multiraft::{
     apply_once,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::{Counts, Site, lead, next_event, patiently, read, until, until_ok, write};
 

@@ -175,13 +175,7 @@ impl<M: StateMachine> Inner<M> {
             proposal_budget: Budget::new(config.queue_bytes),
             // `peer_budget` limits the disk space that is spent on lagging peers. The snapshot store's `account` tracks the free space.
             // If the store has no account, the space counts as unlimited.
-            peer_budget: Arc::new(
-                parts
-                    .snapshots
-                    .account()
-                    .map(PeerBudget::new)
-                    .unwrap_or_default(),
-            ),
+            peer_budget: Arc::new(parts.snapshots.account().map_or_default(PeerBudget::new)),
             supervision: Arc::default(),
             metrics: Metrics::default(),
             runtime: Handle::try_current()

@@ -85,7 +85,7 @@ pub struct RaftLog {
     /// The size in bytes above which the cache is trimmed.
     cache_limit: usize,
     /// The entries that are not sealed into a block yet.
-    staged: SmallVec<[(EntryKind, Bytes); 1]>,
+    staged: SmallVec<(EntryKind, Bytes), 1>,
     staged_bytes: usize,
     /// The sealed blocks for the next write.
     unwritten: Vec<Block>,

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use crate::types::{Index, NodeId};
 
 /// One match index for each voter.
-type Indexes = SmallVec<[Index; 7]>;
+type Indexes = SmallVec<Index, 7>;
 
 /// The state of an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

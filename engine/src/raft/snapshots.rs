@@ -10,7 +10,7 @@
 //!    its **barrier**, and then requests a snapshot. It declines a snapshot that is older than the barrier
 //!    ([`super::extensions::barrier`]).
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::effects::{Snapshot, SnapshotOutcome, Source};
 use super::message::AppendResponse;

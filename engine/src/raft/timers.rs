@@ -8,7 +8,7 @@
 //! - A group's id selects one voter as its *preferred leader*, which campaigns first in a new group.
 //! - The setting `election_priority` is a rank. Rank 0 campaigns first, and each further rank waits `election_ticks` longer.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::progress::Wanted;
 use super::read_index::ReadMode;

@@ -112,7 +112,7 @@ impl State {
     /// Adds the item that compacts a group's log up to `index`, unless the log is compacted that far already.
     fn push_compact(&mut self, group: GroupId, index: LogIndex) {
         let stored = self.index.group(group);
-        let term = stored.map(|g| g.term_of(index)).unwrap_or_default();
+        let term = stored.map_or_default(|g| g.term_of(index));
         if stored.is_none_or(|g| g.compacted_index() < index) {
             self.push(group, &Item::CompactTo { index, term }, None);
         }
@@ -121,8 +121,8 @@ impl State {
     /// Adds the item that appends a block. The block may overwrite entries, but must not leave a gap or start at a compacted entry.
     fn push_block(&mut self, group: GroupId, item: BlockItem, bytes: &Bytes) {
         let stored = self.index.group(group);
-        let last = stored.map(Group::last).unwrap_or_default();
-        let compacted = stored.map(Group::compacted_index).unwrap_or_default();
+        let last = stored.map_or_default(Group::last);
+        let compacted = stored.map_or_default(Group::compacted_index);
         let first = item.first;
         assert!(
             compacted < first && first <= last.next(),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use multiraft_engine::traits::{GroupWrite, Log};
 use multiraft_engine::types::GroupId;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::crash::writes;
 use super::{INCARNATION, batch, block, contents, drain, entries, hard_state, open, payloads};

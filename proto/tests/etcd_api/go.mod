@@ -1,11 +1,11 @@
 module multiraft/proto/tests/etcd_api
 
-go 1.26.0
+go 1.27
 
 require (
 	go.etcd.io/etcd/api/v3 v3.6.17
 	go.etcd.io/etcd/server/v3 v3.6.17
-	google.golang.org/protobuf v1.36.11
+	google.golang.org/protobuf v1.36.12
 )
 
 require (

@@ -10,7 +10,7 @@ use hdrhistogram::Histogram;
 use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use multiraft_server_client::{Client, GroupRef, Options};
 use parking_lot::Mutex;
-use rand::RngCore;
+use rand::Rng;
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tonic::{Request, Status};

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// The largest payload of a benchmark, in bytes.
 pub const MAX_PAYLOAD_BYTES: u32 = 1 << 20;

@@ -18,7 +18,7 @@ use multiraft_kv::command::{Request, encode_command};
 use multiraft_kv::{KvConfig, KvMachine};
 use multiraft_proto::etcdserverpb::{PutRequest, RangeRequest};
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 type Failure = Box<dyn Error + Send + Sync>;
 

@@ -23,7 +23,7 @@ fn parent_directory(path: &Path) -> &Path {
 /// The name is unique, so that two exports to the same path do not mix. Only the owner can read the file, because it holds all
 /// data of the group, including password hashes.
 pub(super) fn partial_file(path: &Path) -> io::Result<(File, TempPath)> {
-    let mut prefix = path.file_name().map(OsString::from).unwrap_or_default();
+    let mut prefix = path.file_name().map_or_default(OsString::from);
     prefix.push(".");
     let partial = tempfile::Builder::new()
         .prefix(&prefix)

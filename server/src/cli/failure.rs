@@ -162,8 +162,7 @@ impl Failure {
         }
         let advice = self
             .advice()
-            .map(|advice| format!("\n  try: {advice}"))
-            .unwrap_or_default();
+            .map_or_default(|advice| format!("\n  try: {advice}"));
         print_note(&format!("error: {self}{advice}"));
     }
 

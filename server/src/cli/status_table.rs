@@ -107,7 +107,7 @@ pub(super) fn group_list_table(nodes: &[StatusResponse]) -> String {
             escape(replica.name.as_bytes()),
             members_text(&replica.members),
             leader_text(replica),
-            port.map(|port| port.to_string()).unwrap_or_default(),
+            port.map_or_default(|port| port.to_string()),
         ];
         table.add_row(row.into_iter().take(columns).chain(size_and_quota(replica)));
     }

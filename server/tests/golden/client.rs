@@ -15,9 +15,7 @@ pub struct Client<'a> {
 
 impl<'a> Client<'a> {
     pub fn new(node: &'a Process, group: Option<&str>) -> Self {
-        let headers = group
-            .map(|group| format!("\r\nmultiraft-group: {group}"))
-            .unwrap_or_default();
+        let headers = group.map_or_default(|group| format!("\r\nmultiraft-group: {group}"));
         Self { node, headers }
     }
 

@@ -86,7 +86,7 @@ fn spellings_of_one_value_give_one_configuration() {
         );
     }
     let retention = load(&["--auto-compaction-retention=1h30m"]).retention;
-    assert_eq!(retention, Some(Retention::Time(Duration::from_secs(5400))));
+    assert_eq!(retention, Some(Retention::Time(Duration::from_mins(90))));
     assert_eq!(load(&[]).corrupt_check_time, Duration::from_secs(20));
     assert_eq!(
         load(&["--corrupt-check-time=0"]).corrupt_check_time,

@@ -19,7 +19,7 @@ use multiraft_tests::{
     Check, Choice, Fault, Plan, Porcupine, Register, Settings, campaign, controller,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Long beyond anything that works, also where many tests run at once.
 const RECOVERY: Duration = Duration::from_secs(60);

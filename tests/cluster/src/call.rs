@@ -4,7 +4,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use multiraft_proto::etcdserverpb::RangeRequest;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use tonic::{Code, Request, Status};
 

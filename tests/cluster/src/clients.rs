@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest
 use multiraft_proto::mvccpb::KeyValue;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;

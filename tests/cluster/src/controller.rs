@@ -44,7 +44,7 @@ use std::time::Duration;
 use clap::{Parser, ValueEnum};
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::events::watch_all;

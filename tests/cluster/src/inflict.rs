@@ -14,7 +14,7 @@ use multiraft_proto::node::{GroupConfig, JoinRequest, LeaveRequest};
 use multiraft_tests_harness::{Direction, Stopped, machine_of};
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::{Code, Status};

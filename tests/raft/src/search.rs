@@ -20,7 +20,7 @@ mod states;
 mod swarm;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use self::choose::Chooser;
 use self::corpus::Corpus;
@@ -144,7 +144,7 @@ pub fn run_on_bytes(bytes: &[u8]) -> Result<(), Finding> {
 
 impl Schedule {
     /// Replays the schedule, extends it by random steps while `goes_on`, and heals the group.
-    fn explore<R: RngCore>(
+    fn explore<R: Rng>(
         &mut self,
         rng: &mut R,
         mut on_step: impl FnMut(&mut World, usize),

@@ -103,7 +103,7 @@ fn try_sweep<T: Send>(
     let after = |seed| (seed < seeds.end).then(|| seed + 1);
     let work = || {
         let mut outcomes = Vec::new();
-        while let Ok(seed) = next.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after) {
+        while let Ok(seed) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, after) {
             let outcome = caught(|| run(seed)).map_err(|rule| (seed, rule));
             if outcome.is_err() {
                 next.store(seeds.end, Ordering::Relaxed);

@@ -6,7 +6,7 @@ pub mod search;
 
 use arbitrary::Unstructured;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 pub use self::raft_input::raft_input;
 use crate::sim::{self, Enrolment, Fault, FaultSet, Options, Plan};

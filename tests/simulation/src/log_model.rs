@@ -17,7 +17,7 @@ use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Compression, Disk, Error, Identity, LogDb, Options, Writer, Writes};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Groups of a drawn history, from 1.
 pub const GROUPS: u32 = 3;
@@ -50,7 +50,7 @@ pub struct Settings {
 
 impl Settings {
     /// Any.
-    pub fn draw(rng: &mut impl Rng) -> Self {
+    pub fn draw(rng: &mut impl RngExt) -> Self {
         let max_spares = rng.random_range(0..4);
         let (is_compressed, is_direct): (bool, bool) = (rng.random(), rng.random());
         Self {

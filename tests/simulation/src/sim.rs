@@ -46,7 +46,7 @@ mod world;
 
 use multiraft_judges_wire::codec::Item;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::caught::caught;
 

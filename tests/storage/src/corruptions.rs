@@ -22,7 +22,7 @@ use multiraft_engine::traits::{Log, LogError, WriteBatch};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Disk, Error, LogDb, PAGE_BYTES, Turn, verify};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use multiraft_judges::caught::caught;
 use multiraft_judges::log_model::{Model, contents, draw_write, options, try_contents};

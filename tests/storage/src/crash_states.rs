@@ -25,7 +25,7 @@ use multiraft_engine::traits::{GroupWrite, Log, WriteBatch};
 use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{LogDb, Turn, Writer};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use multiraft_judges::caught::caught;
 use multiraft_judges::log_model::{GROUPS, Model, contents, draw_write, draw_write_among, open};

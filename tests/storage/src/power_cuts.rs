@@ -33,7 +33,7 @@ use multiraft_engine::traits::{GroupWrite, Log};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 use multiraft_logdb::{Compression, Identity, LogDb, Options, Writes};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::io::Errno;
 
 pub mod forgetful;

@@ -251,7 +251,7 @@ impl Connection {
 
     /// Returns the next chunk: half of the unacknowledged bytes, and at least 64 if that many remain.
     fn next_chunk_bytes(&self) -> Option<Bytes> {
-        let first = usize::try_from(self.acked).map_or(usize::MAX, |acked| acked);
+        let first = usize::try_from(self.acked).unwrap_or(usize::MAX);
         let rest = self.file.get(first..)?.len();
         let count = (rest / 2).max(64).min(rest);
         (count > 0).then(|| self.file.slice(first..first + count))

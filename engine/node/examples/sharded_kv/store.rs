@@ -80,7 +80,8 @@ impl Store {
     /// Returns a group's applied index and a key's value, both from the same moment.
     pub fn get(&self, group: u32, key: &str) -> Result<(Index, Option<Vec<u8>>)> {
         let transaction = self.0.begin_read()?;
-        let applied = transaction.open_table(APPLIED)?.get(group)?;
+        let indexes = transaction.open_table(APPLIED)?;
+        let applied = indexes.get(group)?;
         let values = transaction.open_table(VALUES)?;
         let value = values.get((group, key.as_bytes()))?;
         let applied = applied.map_or(Index::ZERO, |index| Index(index.value()));

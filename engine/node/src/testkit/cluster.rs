@@ -20,7 +20,7 @@ use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::sim::SimDisk;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::oracle::{Oracle, Replica};
 use super::process::{Disks, Process};
@@ -230,7 +230,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
                 let count = self
                     .fault_rng
                     .random_range(1..=(self.nodes.len() / 2).max(1));
-                let side = self.nodes.choose_multiple(&mut self.fault_rng, count);
+                let side = self.nodes.sample(&mut self.fault_rng, count);
                 self.partition = Partition {
                     side: side.copied().collect(),
                     heal_tick: until,

@@ -41,7 +41,7 @@ mod report;
 mod verdict;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::export::Export;
 use super::conflict::Conflict;

@@ -25,7 +25,7 @@
 //! of a member that has the removal in its log. That member has all earlier committed entries too. It also votes only once per
 //! term, so the replica's forgotten vote cannot give a term two leaders.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::barrier::Barrier;
 use super::removal::{PeerLog, RemovalNotices};

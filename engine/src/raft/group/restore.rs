@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::description::{Description, Standing};
 use crate::raft::extensions::barrier::Barrier;

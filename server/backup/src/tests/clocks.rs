@@ -6,7 +6,7 @@ use crate::name::HeartbeatName;
 use crate::retention::Keep;
 
 const HOUR: Duration = Duration::from_secs(3600);
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 const DAY_MILLIS: i64 = 24 * 3_600_000;
 const OFFSETS: [i64; 4] = [
     -9 * DAY_MILLIS,

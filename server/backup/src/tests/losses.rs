@@ -11,7 +11,7 @@ use crate::point::Wanted;
 use crate::retention::Keep;
 use crate::tenants::Tenants;
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Bases at the revisions 2 and 4, and slices up to 6.
 fn shipped() -> Bench {

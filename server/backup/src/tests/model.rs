@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use multiraft_engine::raft::recovery::TERM_LEAP;
 use multiraft_proto::etcdserverpb::DeleteRangeRequest;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::plan::ranges;

@@ -15,7 +15,7 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_server_client::{Client, Options};
 use parking_lot::Mutex;
-use rand::RngCore;
+use rand::Rng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Request, Status};

@@ -107,8 +107,7 @@ impl Directory {
         self.catalog
             .group(group)
             .filter(has_name)
-            .map(label)
-            .unwrap_or_default()
+            .map_or_default(label)
     }
 
     fn move_state(&self, group_id: u32, replica_move: Move) -> MoveState {

@@ -282,7 +282,7 @@ impl Task {
 /// with each change of a record. All groups are returned if the generation has changed.
 pub fn changed_groups(catalog: &Catalog, last_position: &mut (u32, u64)) -> Vec<GroupId> {
     let (last_generation, last_revision) = *last_position;
-    let (generation, revision) = catalog.cluster().map(position).unwrap_or_default();
+    let (generation, revision) = catalog.cluster().map_or_default(position);
     *last_position = (generation, revision);
     let since = if generation == last_generation {
         last_revision

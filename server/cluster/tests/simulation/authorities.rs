@@ -4,7 +4,7 @@ use multiraft_engine::types::NodeId;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{Policy, TenantAuthority, UpdateGroupRequest};
 use multiraft_server_cluster::is_live;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::world::World;
 

@@ -8,7 +8,7 @@ use multiraft_proto::cluster::node_record::Wish;
 use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{GroupRecord, Records};
 use multiraft_server_cluster::{Catalog, is_live};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::judge::Judge;
 use crate::outcasts::DAY;

@@ -5,7 +5,7 @@ use multiraft_engine::state_machine::GroupError;
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_proto::admin::NodeCondition;
 use multiraft_server_cluster::is_directory;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use crate::operator::NAMES;
@@ -32,7 +32,7 @@ impl World {
         }
         self.pass(2 * SECOND);
         self.lateness = *[0.0, 0.01, 0.1].choose(&mut self.rng).unwrap();
-        let kinds = (0..13).choose_multiple(&mut self.rng, 4);
+        let kinds = (0..13).sample(&mut self.rng, 4);
         self.exports_fail = self.rng.random_ratio(1, 4);
         let has_wrong_clocks: bool = self.rng.random();
         let period = self.rng.random_range(40..200);
@@ -184,11 +184,7 @@ impl World {
 
     fn partition(&mut self, length: u64) {
         let count = self.rng.random_range(1..=3);
-        let side = self
-            .machines
-            .keys()
-            .copied()
-            .choose_multiple(&mut self.rng, count);
+        let side = self.machines.keys().copied().sample(&mut self.rng, count);
         let others = self
             .machines
             .keys()

@@ -2,7 +2,7 @@
 
 use multiraft_server_cluster::internal::seats::{Founding, Waiting, founding};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// The seats that `--join` names. One more exists.
 const LISTED: usize = 3;

@@ -7,7 +7,7 @@ use multiraft_proto::cluster::{
     GroupRecord, UpdateClusterRequest, UpdateGroupRequest, UpdateNodeRequest,
 };
 use multiraft_server_cluster::{is_directory, is_live};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use crate::settle::{PATIENCE, voters};
@@ -36,7 +36,7 @@ impl World {
             return;
         };
         let count = self.rng.random_range(1..=2);
-        for id in voters(&record).choose_multiple(&mut self.rng, count) {
+        for id in voters(&record).sample(&mut self.rng, count) {
             self.halt(id, GroupId(record.group_id));
         }
         self.come_to_rest();

@@ -15,7 +15,7 @@ use multiraft_server_cluster::internal::seats::SEAT_STRIDE;
 use multiraft_server_cluster::internal::steward::{
     Action, JOIN_TIMEOUT, Steward, Task, changed_groups,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 
 use crate::engine::{Engine, INCARNATION};

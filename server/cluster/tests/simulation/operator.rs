@@ -13,7 +13,7 @@ use multiraft_proto::cluster::{
 };
 use multiraft_server_cluster::internal::recovery::{Next, Recovery, check_survivor};
 use multiraft_server_cluster::{address, is_live};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
 use crate::deadlines::MAINTENANCE_MILLIS;
@@ -84,7 +84,7 @@ impl World {
                 name: self.any_name(),
             }),
             12..14 => Order::UpdateGroup(UpdateGroupRequest {
-                destination: nodes.choose_multiple(&mut self.rng, 3),
+                destination: nodes.sample(&mut self.rng, 3),
                 ..update
             }),
             14 => Order::UpdateGroup(UpdateGroupRequest {

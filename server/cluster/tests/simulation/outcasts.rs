@@ -7,7 +7,7 @@ use multiraft_server_cluster::internal::recovery::is_export_kept;
 
 use crate::world::World;
 
-pub const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+pub const DAY: Duration = Duration::from_hours(24);
 
 #[derive(Clone)]
 pub struct Export {

@@ -11,7 +11,7 @@ use multiraft_proto::cluster::{
 use multiraft_server_cluster::internal::seats::{SEAT_STRIDE, check_healed};
 use multiraft_server_cluster::internal::steward::Replicas;
 use multiraft_server_cluster::{is_directory, is_live, members};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use crate::tenants::Choice;

@@ -16,7 +16,7 @@ use multiraft_server_cluster::founding;
 use multiraft_server_cluster::internal::leader::Limits;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::Counts;
 use crate::engine::INCARNATION;

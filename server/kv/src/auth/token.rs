@@ -23,7 +23,7 @@ use crate::clock;
 
 /// The default lifetime of a token, measured from the login. This differs from etcd, where a token expires five minutes after its
 /// last use. A busy client of etcd therefore never needs a new token, while here every client needs one each day.
-pub const TOKEN_LIFE: Duration = Duration::from_secs(24 * 60 * 60);
+pub const TOKEN_LIFE: Duration = Duration::from_hours(24);
 
 /// The placeholder for the signing key of a group whose members have each restored the same backup. No token is valid under it. It
 /// stays until a log entry sets a real key.

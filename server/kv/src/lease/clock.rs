@@ -18,7 +18,7 @@ use super::checkpoint::LeaseCheckpoint;
 
 /// The range of intervals between checkpoints under a stable leader; see [`Clock::needs_checkpoint`].
 const MIN_INTERVAL: Duration = Duration::from_secs(10);
-const MAX_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const MAX_INTERVAL: Duration = Duration::from_mins(5);
 /// The minimum time that a checkpoint must add to a lease's age. Less is not worth a log entry.
 const MIN_UNLOGGED_TIME: Duration = Duration::from_millis(50);
 

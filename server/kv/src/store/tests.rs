@@ -51,7 +51,7 @@ pub fn copy_dir(from: &Path, to: &Path) {
 
 /// Bytes that cannot be compressed.
 pub fn noise(seed: u64, bytes: usize) -> bytes::Bytes {
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     let mut value = vec![0; bytes];
     rand::rngs::SmallRng::seed_from_u64(seed).fill_bytes(&mut value);
     value.into()

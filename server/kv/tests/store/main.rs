@@ -25,7 +25,7 @@ use std::{env, fs};
 
 use multiraft_tests_seeds as seeds;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use replica::{PROGRESS, REPLICAS, RESTART};
 
 const TEST: &str = "replicas_match_the_model";

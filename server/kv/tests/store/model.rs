@@ -14,7 +14,7 @@ use multiraft_proto::etcdserverpb::{
 use multiraft_proto::kv_command::{AuthChange, GroupName, auth_change};
 use multiraft_proto::mvccpb::KeyValue;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 /// Entries of all groups together.
 pub const ENTRIES: usize = 1200;

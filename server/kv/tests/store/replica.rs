@@ -15,7 +15,7 @@ use multiraft_kv::{KvConfig, KvError, KvMachine, Refusal};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::check::{In, Subject};
 use crate::model::{self, CHURN, Group, TERM};

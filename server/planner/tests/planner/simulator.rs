@@ -8,7 +8,7 @@ use multiraft_server_planner::{Group, Health, Hold, Step, Wish};
 use multiraft_tests_seeds as seeds;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::cluster::{Cluster, GIB, new_voters};
 
@@ -345,7 +345,7 @@ impl World {
                     .filter(|(_, node)| node.cell == cell)
                     .map(|(id, _)| *id);
                 let count = self.random.random_range(1..=5);
-                group.destination = nodes.choose_multiple(&mut self.random, count);
+                group.destination = nodes.sample(&mut self.random, count);
                 group.destination.sort_unstable();
                 if group.destination == group.voters {
                     return;

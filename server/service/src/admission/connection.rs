@@ -427,7 +427,7 @@ mod tests {
                 .unwrap_err();
             // The response keeps the call open while it is held unread. Dropping it leaves the connection idle.
             let _unread =
-                Some(call.follow(Response::default())).filter(|_| reason == CloseReason::Unread);
+                (reason == CloseReason::Unread).then_some(call.follow(Response::default()));
             assert_eq!(monitored.await, reason);
         }
     }

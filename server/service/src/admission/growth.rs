@@ -57,10 +57,7 @@ impl Growth {
         mut stops: Stops,
     ) -> Option<Stops> {
         let mut notices = self.notices.write();
-        let previous_stops = notices
-            .remove(&from)
-            .map(|(_, stops)| stops)
-            .unwrap_or_default();
+        let previous_stops = notices.remove(&from).map_or_default(|(_, stops)| stops);
         stops.extend(
             previous_stops
                 .iter()

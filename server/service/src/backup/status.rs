@@ -89,7 +89,7 @@ impl Shipper {
 
 /// Registers the backup's metrics. A node without a bucket exports them too.
 pub(crate) fn register(shipper: Option<&Shipper>, registry: &mut Registry) {
-    let status = shipper.map(Shipper::status).unwrap_or_default();
+    let status = shipper.map_or_default(Shipper::status);
     let mut flag = |name: &str, help: &str, is_set: bool| {
         registry.register(name, help, ConstGauge::new(i64::from(is_set)));
     };

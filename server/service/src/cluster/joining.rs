@@ -169,7 +169,7 @@ impl Agent {
     /// Retries until the node is enrolled, by its own request or by an adoption.
     pub(super) async fn join(&self) {
         let attempts = async {
-            for attempt in 0.. {
+            for attempt in 0..=usize::MAX {
                 if let Err(status) = self.try_to_join().await
                     && attempt % ATTEMPTS_PER_WARNING == 0
                 {

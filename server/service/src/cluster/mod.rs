@@ -102,9 +102,7 @@ fn not_enrolled() -> Status {
 /// Returns the address if other machines can dial it. A wildcard or a malformed address gives an empty string.
 fn dialable(text: &str) -> String {
     let address = address(text).filter(|address| !is_wildcard(&address.host));
-    address
-        .map(|address| address.to_string())
-        .unwrap_or_default()
+    address.map_or_default(|address| address.to_string())
 }
 
 impl Agent {

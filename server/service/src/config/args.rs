@@ -244,7 +244,7 @@ impl HistoryArgs {
         Ok(match (self.auto_compaction_mode, number) {
             (_, Ok(0)) => None,
             (CompactionMode::Periodic, Ok(hours)) => {
-                Some(Retention::Time(Duration::from_secs(60 * 60) * hours))
+                Some(Retention::Time(Duration::from_hours(1) * hours))
             }
             (CompactionMode::Periodic, Err(_)) => {
                 let time = parse_period(text)?;

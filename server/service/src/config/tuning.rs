@@ -106,7 +106,7 @@ impl Default for Tuning {
             memory: None,
             memory_limit: None,
             watch_progress_interval: Duration::from_secs(60),
-            scrub_interval: Duration::from_secs(6 * 3600),
+            scrub_interval: Duration::from_hours(6),
             backup: None,
             given_budgets: Vec::new(),
             max_txn_ops: MAX_TXN_OPS,

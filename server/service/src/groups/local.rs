@@ -30,7 +30,7 @@ use multiraft_proto::admin::NodeCondition;
 use multiraft_server_cluster::Catalog;
 use multiraft_server_cluster::internal::health::{Settings, Standing};
 use multiraft_transport::TcpTransport;
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RecursiveRwLockReadGuard, RwLock};
 use rand::seq::IteratorRandom;
 
 use self::addresses::AddressBook;
@@ -147,7 +147,7 @@ impl HostBackend {
     }
 
     /// Returns this node's copy of the directory's records.
-    pub(crate) fn catalog(&self) -> RwLockReadGuard<'_, Catalog> {
+    pub(crate) fn catalog(&self) -> RecursiveRwLockReadGuard<'_, Catalog> {
         self.records.read()
     }
 

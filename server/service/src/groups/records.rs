@@ -21,7 +21,7 @@ use multiraft_proto::cluster::{ClusterRecord, GroupRecord, Policy, Records};
 use multiraft_server_cluster::internal::follow::Contact;
 use multiraft_server_cluster::internal::{FIRST_DIRECTORY, is_import, names, tenant_of};
 use multiraft_server_cluster::{Catalog, address, is_live};
-use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use parking_lot::{Mutex, RecursiveRwLock, RecursiveRwLockReadGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
@@ -52,7 +52,7 @@ pub(crate) fn now() -> Duration {
 #[derive(Debug, Default)]
 pub struct LocalRecords {
     /// The records, with their lookup tables.
-    catalog: RwLock<Catalog>,
+    catalog: RecursiveRwLock<Catalog>,
     /// This node's last successful report to the directory's leader. The leader's response has confirmed that the copy was current.
     contact: Mutex<Option<Contact>>,
     /// When a peer last sent records that contradict this copy.
@@ -98,8 +98,8 @@ impl LocalRecords {
     }
 
     /// Locks the records for reading. A thread that holds the lock may call this again.
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Catalog> {
-        self.catalog.read_recursive()
+    pub(crate) fn read(&self) -> RecursiveRwLockReadGuard<'_, Catalog> {
+        self.catalog.read()
     }
 
     /// Returns the record of the cluster as a whole. Only the copy of an enrolled node has it.

@@ -134,6 +134,10 @@ impl Backend for GroupOfOne {
         Ok(self.apply(group, command))
     }
 
+    #[expect(
+        clippy::unused_async_trait_impl,
+        reason = "the effects must wait for the first poll"
+    )]
     async fn read_barrier(&self, group: GroupId) -> Result<Index, BackendError> {
         for command in self
             .late
@@ -157,6 +161,10 @@ impl Backend for GroupOfOne {
         self.check_local(group).is_ok() && *self.standing.lock().unwrap() == Standing::Current
     }
 
+    #[expect(
+        clippy::unused_async_trait_impl,
+        reason = "the effects must wait for the first poll"
+    )]
     async fn catch_up(&self, _group: GroupId) -> Result<(), BackendError> {
         self.advance(Standing::Replaying, Standing::Current);
         Ok(())

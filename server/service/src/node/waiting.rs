@@ -228,9 +228,9 @@ async fn respond_to_probe(stream: TcpStream) -> io::Result<()> {
 async fn serve<F: Future<Output = io::Result<()>>>(
     listener: Option<Bound>,
     respond: impl Fn(TcpStream) -> F,
-) -> Infallible {
+) -> ! {
     let Some(listener) = listener else {
-        return std::future::pending().await;
+        std::future::pending().await
     };
     let mut connections = FuturesUnordered::new();
     loop {

@@ -79,7 +79,7 @@ fn table_text(rows: &[Row]) -> String {
         let port = [port, replica.map_or(0, |replica| replica.port)]
             .into_iter()
             .find(|port| *port != 0);
-        let [size, quota] = replica.map(size_and_quota).unwrap_or_default();
+        let [size, quota] = replica.map_or_default(size_and_quota);
         table.add_row([
             record.group_id.to_string(),
             escape(record.name.as_bytes()),
@@ -88,7 +88,7 @@ fn table_text(rows: &[Row]) -> String {
                 |replica| members_text(&replica.members),
             ),
             replica.map_or("unknown".to_owned(), leader_text),
-            port.map(|port| port.to_string()).unwrap_or_default(),
+            port.map_or_default(|port| port.to_string()),
             state_text(record),
             setting_texts(record).join(", "),
             size,

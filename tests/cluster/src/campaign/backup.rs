@@ -28,7 +28,7 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, ValueEnum};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::setup::Program;

@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use multiraft_proto::etcdserverpb::{DefragmentRequest, PutRequest, RangeRequest, ResponseHeader};
 use multiraft_proto::mvccpb::KeyValue;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;

@@ -35,7 +35,7 @@ use multiraft_server_backup::time::Time;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -293,7 +293,9 @@ impl Disaster {
         let objects = self.bucket.names();
         let (site, harm) = self.sick_site(rng).await?;
         let prepared = *self.prepared.lock();
-        let asked = Some(Time(rng.random_range(prepared.0..lost.0))).filter(|_| rng.random());
+        let asked = rng
+            .random::<bool>()
+            .then(|| Time(rng.random_range(prepared.0..lost.0)));
         let line = asked.map_or("cluster restore".to_owned(), |it| {
             format!("cluster restore --at {it}")
         });

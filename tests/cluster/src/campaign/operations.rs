@@ -12,7 +12,7 @@ use multiraft_proto::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest,
     AuthenticateRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use tokio::time::sleep;
@@ -291,7 +291,7 @@ impl Operator<'_> {
 
     /// The move goes on in the background, and may lead to the sick node.
     async fn relocate(&self, tenant: &Tenant, rng: &mut SmallRng) -> Result<(), Problem> {
-        let destination = NODES.choose_multiple(rng, 3);
+        let destination = NODES.sample(rng, 3);
         self.campaign
             .cluster
             .note(format!("    the destination is {destination:?}"));

@@ -6,7 +6,7 @@ use multiraft_proto::admin::MakeSnapshotRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_proto::cluster::UpdateGroupRequest;
 use multiraft_tests_harness::entrance;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IteratorRandom;
 use tokio::task::JoinSet;
 use tokio::time::sleep;

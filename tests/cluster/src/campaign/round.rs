@@ -7,7 +7,7 @@ use std::time::Duration;
 use multiraft_proto::cluster::UpdateClusterRequest;
 use rand::rngs::SmallRng;
 use rand::seq::{IteratorRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -75,7 +75,7 @@ fn draw_faults(seed: u64, options: &Options, rng: &mut SmallRng) -> Vec<Fault> {
     if options.faults.is_empty() {
         let cells = faults
             .extract_if(.., |it| it.cell().is_some())
-            .choose_multiple(rng, CELLS);
+            .sample(rng, CELLS);
         faults.retain(|&it| it != Fault::LOST_VOLUME || seed.is_multiple_of(2));
         faults.extend(cells);
     }

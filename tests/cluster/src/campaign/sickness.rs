@@ -10,7 +10,7 @@ use clap::ValueEnum;
 use multiraft_proto::admin::StatusRequest;
 use multiraft_proto::admin::admin_client::AdminClient;
 use multiraft_tests_harness::Stopped;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;
@@ -182,7 +182,7 @@ impl Campaign {
         if is_running {
             self.restart_and_wait(node).await?;
         }
-        let slots = hosted.choose_multiple(&mut rng, DAMAGED_GROUPS);
+        let slots = hosted.sample(&mut rng, DAMAGED_GROUPS);
         let groups: Vec<u32> = slots.map(|&slot| self.tenant(slot).group_id).collect();
         for (turn, &group) in groups.iter().enumerate() {
             if let Some(path) = store_files(node, group).choose(&mut rng) {

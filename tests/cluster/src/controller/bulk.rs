@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{CompactionRequest, DeleteRangeRequest, PutRequest};
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use clap::ValueEnum;
 use multiraft_proto::node::member_config::Role;
 use multiraft_tests_harness::Stopped;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 
 use super::calls::Call;

@@ -8,7 +8,7 @@ use multiraft_proto::cluster::{UpdateGroupRequest, UpdateNodeRequest};
 use multiraft_proto::node::node_client::NodeClient;
 use multiraft_proto::node::{BootstrapRequest, GroupConfig};
 use multiraft_tests_harness::machine_of;
-use rand::Rng;
+use rand::RngExt;
 
 use super::{CALL, Inflicted};
 use crate::call::within;

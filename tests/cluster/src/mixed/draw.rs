@@ -9,7 +9,7 @@ use multiraft_proto::etcdserverpb::request_op::Request as Op;
 use multiraft_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 

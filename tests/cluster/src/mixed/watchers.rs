@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use multiraft_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, interval, timeout_at};
 use tonic::Status;
 

@@ -12,7 +12,7 @@ use multiraft_tests_fuzzing::{
 use multiraft_transport::codec::{Item, encode};
 use multiraft_transport::frame::FrameBuilder;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 /// Writes the first inputs of all fuzz targets, the same every time.
 #[derive(Parser)]

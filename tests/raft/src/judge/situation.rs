@@ -323,7 +323,7 @@ impl Tally {
     /// The situations since the last call, as places in a table of all.
     pub(crate) fn take_recent(&mut self) -> impl Iterator<Item = usize> + use<> {
         let recent = std::mem::take(&mut self.recent);
-        (0..u128::BITS - recent.leading_zeros())
+        (0..recent.bit_width())
             .filter(move |at| recent >> at & 1 == 1)
             .map(|at| at as usize)
     }

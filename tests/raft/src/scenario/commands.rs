@@ -167,7 +167,7 @@ impl Cluster {
     fn propose(&mut self, command: &Command) -> Done {
         let id = first_id(command)?;
         let word = command.arguments.get(1);
-        let payload = word.map(whole_word).unwrap_or_default();
+        let payload = word.map_or_default(whole_word);
         let payload = Bytes::from(payload);
         let request = self.request();
         self.node(id)?.step(Input::Propose { request, payload });

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 
 use multiraft_engine::raft::conf_change::{Change, Transition};
 use multiraft_engine::raft::membership::MemberRole;
-use rand::RngCore;
+use rand::Rng;
 
 use super::dice::{below, one_in, pick};
 use super::plans::{self, Move, Work};
@@ -53,7 +53,7 @@ impl Weather {
     }
 
     /// Only this node's work is held up, and not all of it.
-    fn slow(&mut self, rng: &mut impl RngCore, node: Node) {
+    fn slow(&mut self, rng: &mut impl Rng, node: Node) {
         let mut held = |draws| subset(rng, Nodes::of(node), draws);
         (self.disks, self.reads, self.machines) = (held(8), held(4), held(4));
         (self.tasks, self.results) = (held(2), held(4));
@@ -100,7 +100,7 @@ enum Due {
 
 impl Chooser {
     /// It continues a run after these steps.
-    pub fn new(rng: &mut impl RngCore, world: &World, steps: &[Step]) -> Self {
+    pub fn new(rng: &mut impl Rng, world: &World, steps: &[Step]) -> Self {
         let mut chooser = Self {
             drawn: 0,
             profile: Profile::draw(rng, world.setup),
@@ -123,7 +123,7 @@ impl Chooser {
         chooser
     }
 
-    pub fn next(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
+    pub fn next(&mut self, rng: &mut impl Rng, world: &World) -> Step {
         self.drawn += 1;
         let step = self.planned(rng, world);
         let step = step.unwrap_or_else(|| self.unplanned(rng, world));
@@ -135,7 +135,7 @@ impl Chooser {
         !self.plan.is_empty()
     }
 
-    fn planned(&mut self, rng: &mut impl RngCore, world: &World) -> Option<Step> {
+    fn planned(&mut self, rng: &mut impl Rng, world: &World) -> Option<Step> {
         loop {
             match self.plan.pop_front()? {
                 Move::Take(step) => return Some(step),
@@ -156,7 +156,7 @@ impl Chooser {
         }
     }
 
-    fn unplanned(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
+    fn unplanned(&mut self, rng: &mut impl Rng, world: &World) -> Step {
         let reacts = world.has_changed && one_in(rng, self.profile.reaction);
         let disturbs = reacts && one_in(rng, 2);
         if (reacts && !disturbs) || one_in(rng, self.profile.weather) {
@@ -171,12 +171,12 @@ impl Chooser {
     }
 
     /// One run in three ends with a crash, so that the others must serve without that node.
-    pub fn last_fault(&self, rng: &mut impl RngCore, world: &World) -> Option<Step> {
+    pub fn last_fault(&self, rng: &mut impl Rng, world: &World) -> Option<Step> {
         one_in(rng, 3).then(|| Step::At(self.target(rng, world), Act::Crash))
     }
 
     /// The node of the last step, a leader, or any node.
-    fn target(&self, rng: &mut impl RngCore, world: &World) -> Node {
+    fn target(&self, rng: &mut impl Rng, world: &World) -> Node {
         match below(rng, 3) {
             0 => self.last,
             1 => leader(rng, world),
@@ -184,7 +184,7 @@ impl Chooser {
         }
     }
 
-    fn change_weather(&mut self, rng: &mut impl RngCore, world: &World) {
+    fn change_weather(&mut self, rng: &mut impl Rng, world: &World) {
         let all = world.setup.all();
         let mut weather = Weather {
             drops: one_in(rng, 3),
@@ -222,7 +222,7 @@ impl Chooser {
         self.weather = weather;
     }
 
-    fn work(&mut self, rng: &mut impl RngCore, world: &World) -> Option<Step> {
+    fn work(&mut self, rng: &mut impl Rng, world: &World) -> Option<Step> {
         if world.network.len() > MOST_IN_FLIGHT {
             return Some(Step::Message(
                 Fate::Drop,
@@ -283,7 +283,7 @@ impl Chooser {
         })
     }
 
-    fn disturb(&mut self, rng: &mut impl RngCore, world: &World) -> Step {
+    fn disturb(&mut self, rng: &mut impl Rng, world: &World) -> Step {
         if let Some(node) =
             one_of(rng, world.nodes_where(Replica::is_down)).filter(|_| one_in(rng, 6))
         {
@@ -365,7 +365,7 @@ impl Chooser {
     }
 
     /// A plan needs a leader, and a run has one plan of each kind at most.
-    fn begin_plan(&mut self, rng: &mut impl RngCore, world: &World, kind: Kind) -> Step {
+    fn begin_plan(&mut self, rng: &mut impl Rng, world: &World, kind: Kind) -> Step {
         let other = any(rng, world);
         let Some(leader) = one_of(rng, world.nodes_where(Replica::leads)) else {
             return Step::At(other, Act::Timeout);
@@ -415,26 +415,26 @@ fn subject(step: &Step) -> Option<Node> {
     }
 }
 
-fn any(rng: &mut impl RngCore, world: &World) -> Node {
+fn any(rng: &mut impl Rng, world: &World) -> Node {
     1 + below(rng, world.setup.nodes)
 }
 
-fn one_of(rng: &mut impl RngCore, nodes: Nodes) -> Option<Node> {
+fn one_of(rng: &mut impl Rng, nodes: Nodes) -> Option<Node> {
     nodes.iter().nth(below(rng, nodes.len()))
 }
 
 /// Each of these nodes is in it once in so many draws.
-fn subset(rng: &mut impl RngCore, nodes: Nodes, draws: usize) -> Nodes {
+fn subset(rng: &mut impl Rng, nodes: Nodes, draws: usize) -> Nodes {
     nodes.iter().filter(|_| one_in(rng, draws)).collect()
 }
 
 /// A replica that believes that it leads, if there is one.
-fn leader(rng: &mut impl RngCore, world: &World) -> Node {
+fn leader(rng: &mut impl Rng, world: &World) -> Node {
     one_of(rng, world.nodes_where(Replica::leads)).unwrap_or_else(|| any(rng, world))
 }
 
 /// A late message arrives at this node, or at any if there is none for it.
-fn late(rng: &mut impl RngCore, world: &World, node: Node) -> Option<Step> {
+fn late(rng: &mut impl Rng, world: &World, node: Node) -> Option<Step> {
     let late = world
         .network
         .iter()
@@ -455,7 +455,7 @@ fn has_task(world: &World, node: Node) -> bool {
 }
 
 /// A former member loses its replica or its record, or prepares its return in another role.
-fn retire(rng: &mut impl RngCore, world: &World) -> Option<Step> {
+fn retire(rng: &mut impl Rng, world: &World) -> Option<Step> {
     let is_former = |it: &Replica| it.disk.meta.is_some() && world.judge.is_former_member(it.node);
     let node = one_of(rng, world.nodes_where(is_former))?;
     let acts = if world.replicas[node].exists() {
@@ -480,7 +480,7 @@ fn retire(rng: &mut impl RngCore, world: &World) -> Option<Step> {
 }
 
 /// A node without a replica joins, or any other one asks for a role.
-fn join(rng: &mut impl RngCore, world: &World) -> Step {
+fn join(rng: &mut impl Rng, world: &World) -> Step {
     let absent = one_of(rng, world.nodes_where(|it| !it.exists()));
     let role = pick(
         rng,
@@ -490,11 +490,9 @@ fn join(rng: &mut impl RngCore, world: &World) -> Step {
 }
 
 /// Mostly a change that fits the proposer's configuration.
-fn changes(rng: &mut impl RngCore, world: &World, proposer: Node) -> Changes {
+fn changes(rng: &mut impl Rng, world: &World, proposer: Node) -> Changes {
     let raft = world.replicas[proposer].core();
-    let present = raft
-        .map(|raft| Configuration::of(raft.membership()))
-        .unwrap_or_default();
+    let present = raft.map_or_default(|raft| Configuration::of(raft.membership()));
     let mut changes = Changes::default();
     if !present.outgoing.is_empty() && !one_in(rng, 4) {
         return changes;

@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::dice::pick;
 use super::mutate::mutate;
@@ -40,7 +40,7 @@ struct Shelf {
 
 impl Shelf {
     /// A prefix that finds no room replaces a random one, more readily if it is shorter.
-    fn put(&mut self, prefix: Prefix, rng: &mut impl Rng) {
+    fn put(&mut self, prefix: Prefix, rng: &mut impl RngExt) {
         self.arrivals += 1;
         let places = 0..self.prefixes.len();
         let family: Vec<usize> = places
@@ -75,7 +75,7 @@ impl Corpus {
     }
 
     /// Keeps one of a run's prefixes for each shelf. A mark is a shelf and a length.
-    pub fn keep(&mut self, schedule: Schedule, marks: &[(usize, usize)], rng: &mut impl Rng) {
+    pub fn keep(&mut self, schedule: Schedule, marks: &[(usize, usize)], rng: &mut impl RngExt) {
         let schedule = Rc::new(schedule);
         for (number, shelf) in self.0.iter_mut().enumerate() {
             let mut lengths = marks
@@ -90,7 +90,7 @@ impl Corpus {
     }
 
     /// The shelf of new states, or the rarest of a few situations.
-    fn shelf(&self, rng: &mut impl Rng) -> Option<&Shelf> {
+    fn shelf(&self, rng: &mut impl RngExt) -> Option<&Shelf> {
         if rng.random_ratio(1, NEW_STATES_ONE_IN) {
             return Some(&self.0[NEW_STATES]);
         }
@@ -100,7 +100,7 @@ impl Corpus {
     }
 
     /// A mutated prefix.
-    pub fn draw(&self, rng: &mut impl Rng) -> Option<Schedule> {
+    pub fn draw(&self, rng: &mut impl RngExt) -> Option<Schedule> {
         let prefixes = &self.shelf(rng)?.prefixes;
         let (schedule, length) = prefixes.get(rng.random_range(0..prefixes.len().max(1)))?;
         let mut prefix = Schedule {

@@ -1,6 +1,8 @@
 //! A fuzzer's bytes as random numbers.
 
-use rand::RngCore;
+use std::convert::Infallible;
+
+use rand::{Rng, TryRng};
 
 /// Each draw takes one byte, so a changed byte changes one choice. The draws after the last byte are zero.
 pub struct ByteDice<'a>(&'a [u8]);
@@ -19,30 +21,33 @@ impl<'a> ByteDice<'a> {
     }
 }
 
-impl RngCore for ByteDice<'_> {
-    fn next_u32(&mut self) -> u32 {
-        u32::from_le_bytes([self.byte(); 4])
+impl TryRng for ByteDice<'_> {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(u32::from_le_bytes([self.byte(); 4]))
     }
 
-    fn next_u64(&mut self) -> u64 {
-        u64::from_le_bytes([self.byte(); 8])
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(u64::from_le_bytes([self.byte(); 8]))
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         bytes.fill_with(|| self.byte());
+        Ok(())
     }
 }
 
 /// A number below `end`, by one draw.
-pub fn below(rng: &mut impl RngCore, end: usize) -> usize {
+pub fn below(rng: &mut impl Rng, end: usize) -> usize {
     ((u64::from(rng.next_u32()) * end as u64) >> 32) as usize
 }
 
 /// True once in so many draws.
-pub fn one_in(rng: &mut impl RngCore, draws: usize) -> bool {
+pub fn one_in(rng: &mut impl Rng, draws: usize) -> bool {
     below(rng, draws) == 0
 }
 
-pub fn pick<T: Copy>(rng: &mut impl RngCore, choices: &[T]) -> T {
+pub fn pick<T: Copy>(rng: &mut impl Rng, choices: &[T]) -> T {
     choices[below(rng, choices.len())]
 }

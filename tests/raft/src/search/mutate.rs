@@ -1,6 +1,6 @@
 //! Small changes to a prefix, mostly near its end, where it has reached something new.
 
-use rand::Rng;
+use rand::RngExt;
 
 use super::dice::{below, pick};
 use super::schedule::Schedule;
@@ -8,7 +8,7 @@ use crate::judge::{Node, Nodes};
 use crate::model::{Act, Address, Fate, Flag, Job, Remains, Step};
 
 /// Cuts the prefix short, removes, moves, repeats or inserts a step, holds up a node's work, or changes an option.
-pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
+pub fn mutate(prefix: &mut Schedule, rng: &mut impl RngExt) {
     let steps = &mut prefix.steps;
     let Some(&last) = steps.last() else {
         return;
@@ -54,7 +54,7 @@ pub fn mutate(prefix: &mut Schedule, rng: &mut impl Rng) {
 }
 
 /// A few steps that happen to one of the `nodes`.
-fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl Rng) -> Vec<Step> {
+fn disturbance(node: Node, other: Node, nodes: usize, rng: &mut impl RngExt) -> Vec<Step> {
     let at = |act| Step::At(node, act);
     let forget_leader = at(pick(rng, &[Act::Restart, Act::Timeout]));
     let acts = [
@@ -126,7 +126,7 @@ fn ask_for_vote(node: Node, candidate: Node) -> [Step; 6] {
 }
 
 /// From some step on, the node's jobs run as before, and its shard gets no result.
-fn delay_results(steps: &mut [Step], node: Node, rng: &mut impl Rng) {
+fn delay_results(steps: &mut [Step], node: Node, rng: &mut impl RngExt) {
     let from = below(rng, steps.len());
     for step in &mut steps[from..] {
         if let Step::At(at, Act::End(job, skip)) = *step
@@ -154,7 +154,7 @@ fn repeat(steps: &mut Vec<Step>, (at, address): (usize, Address)) {
 }
 
 /// Earlier messages to this node arrive again at the end. They have one name, and a rare name is as likely as a common one.
-fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
+fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl RngExt) {
     let mut places = deliveries(steps, node);
     let mut names: Vec<_> = places.iter().map(|(_, it)| it.name).collect();
     names.sort_unstable();
@@ -170,7 +170,7 @@ fn deliver_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
 }
 
 /// One of the node's last messages arrives again, perhaps after a restart.
-fn deliver_last_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
+fn deliver_last_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl RngExt) {
     let places = deliveries(steps, node);
     if let Some(&place) = places.iter().nth_back(pick(rng, &[0, 0, 1, 2])) {
         steps.extend([Step::At(node, Act::Restart)].repeat(below(rng, 2)));
@@ -179,7 +179,7 @@ fn deliver_last_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
 }
 
 /// The node's first messages arrive again at the end. A new replica on that node takes them for its own.
-fn deliver_first_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl Rng) {
+fn deliver_first_again(steps: &mut Vec<Step>, node: Node, rng: &mut impl RngExt) {
     let places = deliveries(steps, node);
     for place in places.into_iter().take(2 + below(rng, 20)) {
         repeat(steps, place);

@@ -4,7 +4,7 @@
 
 use multiraft_engine::raft::conf_change::Change;
 use multiraft_engine::raft::membership::MemberRole;
-use rand::RngCore;
+use rand::Rng;
 
 use super::dice::{below, one_in, pick};
 use crate::judge::{Node, Nodes, id_of};
@@ -65,7 +65,7 @@ fn compact(node: Node) -> [Move; 4] {
 }
 
 /// The clocks run until the group has nothing left to do. It has recorded its incarnations then, and may quiesce.
-pub fn settle(rng: &mut impl RngCore, world: &World) -> Vec<Move> {
+pub fn settle(rng: &mut impl Rng, world: &World) -> Vec<Move> {
     let tick = Move::Take(Step::Tick(world.setup.all(), 1));
     let mut plan = vec![Move::Isolate(Nodes::default()), DRAIN];
     plan.extend([tick, DRAIN].repeat(2 + below(rng, 5)));
@@ -73,7 +73,7 @@ pub fn settle(rng: &mut impl RngCore, world: &World) -> Vec<Move> {
 }
 
 /// A follower misses entries that its leader compacts, and gets a snapshot. The second one meets the restore of the first.
-pub fn leave_behind(rng: &mut impl RngCore, leader: Node, follower: Node) -> Vec<Move> {
+pub fn leave_behind(rng: &mut impl Rng, leader: Node, follower: Node) -> Vec<Move> {
     let mut plan = vec![Move::Slow(follower)];
     for _ in 0..pick(rng, &[1, 2]) {
         plan.extend([Move::Isolate(Nodes::of(follower)), at(leader, Act::Propose)]);
@@ -86,7 +86,7 @@ pub fn leave_behind(rng: &mut impl RngCore, leader: Node, follower: Node) -> Vec
 }
 
 /// A leader is cut off with entries that no peer has. Its successor commits others, and may compact them.
-pub fn depose(rng: &mut impl RngCore, world: &World, leader: Node, heir: Node) -> Vec<Move> {
+pub fn depose(rng: &mut impl Rng, world: &World, leader: Node, heir: Node) -> Vec<Move> {
     let mut plan = vec![Move::Release, Move::Isolate(Nodes::default()), DRAIN];
     let loses_state = one_in(rng, 4);
     if loses_state {
@@ -204,7 +204,7 @@ pub fn read_in_old_term(world: &World, leader: Node, follower: Node) -> Vec<Move
 /// A leader logs the removal of a member, and restarts before the commit. It leads again or recovers the group, while its read of
 /// that change is under way.
 pub fn restart_in_change(
-    rng: &mut impl RngCore,
+    rng: &mut impl Rng,
     world: &World,
     leader: Node,
     member: Node,
@@ -231,7 +231,7 @@ pub fn restart_in_change(
 
 /// One kind of a node's work waits while the group goes on, and then ends. A rare situation is often only the first half of a
 /// race, and this plan supplies the second.
-pub fn overtake(rng: &mut impl RngCore, node: Node, leader: Node) -> Vec<Move> {
+pub fn overtake(rng: &mut impl Rng, node: Node, leader: Node) -> Vec<Move> {
     let kinds = [Work::Writes, Work::Applies, Work::Tasks, Work::Results];
     let mut plan = vec![Move::Hold(node, pick(rng, &kinds))];
     plan.extend([Move::Isolate(Nodes::default()), DRAIN]);
@@ -245,7 +245,7 @@ pub fn overtake(rng: &mut impl RngCore, node: Node, leader: Node) -> Vec<Move> {
 }
 
 /// A node recovers the group without another one, and tries to hand over at once.
-pub fn recover(rng: &mut impl RngCore, heir: Node, lost: Nodes, other: Node) -> Vec<Move> {
+pub fn recover(rng: &mut impl Rng, heir: Node, lost: Nodes, other: Node) -> Vec<Move> {
     let mut plan: Vec<_> = lost.iter().map(|node| at(node, Act::Crash)).collect();
     let forget_leader = at(heir, pick(rng, &[Act::Restart, Act::Timeout]));
     plan.extend([forget_leader, at(heir, Act::Recover)]);
@@ -265,7 +265,7 @@ pub fn recover_at_once(heir: Node, lost: Nodes) -> Vec<Move> {
 }
 
 /// A member loses its state, and a client reads there while the state is on its way back.
-pub fn refill(rng: &mut impl RngCore, leader: Node, member: Node) -> Vec<Move> {
+pub fn refill(rng: &mut impl Rng, leader: Node, member: Node) -> Vec<Move> {
     let loss = pick(rng, &[Act::LoseState, Act::DamageState]);
     let mut plan = vec![Move::Isolate(Nodes::default()), DRAIN];
     plan.extend(compact(member));
@@ -279,7 +279,7 @@ pub fn refill(rng: &mut impl RngCore, leader: Node, member: Node) -> Vec<Move> {
 }
 
 /// A member loses its log or its disk, and is on its way back into the group when its node restarts.
-pub fn heal(rng: &mut impl RngCore, world: &World, member: Node) -> Vec<Move> {
+pub fn heal(rng: &mut impl Rng, world: &World, member: Node) -> Vec<Move> {
     let losses = [
         Act::LoseLog(Remains::First),
         Act::LoseLog(Remains::Last),
@@ -295,7 +295,7 @@ pub fn heal(rng: &mut impl RngCore, world: &World, member: Node) -> Vec<Move> {
 }
 
 /// A member is removed and comes back, perhaps while another one is absent.
-pub fn replace(rng: &mut impl RngCore, leader: Node, member: Node, other: Node) -> Vec<Move> {
+pub fn replace(rng: &mut impl Rng, leader: Node, member: Node, other: Node) -> Vec<Move> {
     let change = |it| change(leader, it);
     let absent = [other].into_iter().filter(|_| one_in(rng, 2));
     let absent = Move::Isolate(absent.collect());

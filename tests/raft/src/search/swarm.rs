@@ -3,7 +3,7 @@
 //! Features suppress each other: a group that crashes all the time never changes its members. A run therefore leaves most
 //! of them out ("Swarm Testing", Groce and others, 2012).
 
-use rand::RngCore;
+use rand::Rng;
 
 use super::dice::{below, one_in, pick};
 use crate::judge::{MAX_NODE, Nodes};
@@ -118,7 +118,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    pub fn draw(rng: &mut impl RngCore, setup: Setup) -> Self {
+    pub fn draw(rng: &mut impl Rng, setup: Setup) -> Self {
         let mut kinds = Vec::new();
         for (kind, weight, runs) in KINDS {
             let runs = match kind {
@@ -161,7 +161,7 @@ impl Profile {
 
 /// A group of one to five voters, with learners, witnesses and nodes that can join. One in three has the options of a
 /// storage node.
-pub fn setup(rng: &mut impl RngCore) -> Setup {
+pub fn setup(rng: &mut impl Rng) -> Setup {
     let voters = pick(rng, &[1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5]);
     let nodes = (voters + pick(rng, &[0, 0, 1, 1, 2])).min(MAX_NODE);
     let has_witnesses = one_in(rng, 4);

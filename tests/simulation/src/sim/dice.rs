@@ -1,7 +1,9 @@
 //! Where the chances of a run come from: a seed, or the bytes of a fuzzer.
 
+use std::convert::Infallible;
+
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng, TryRng};
 
 /// Bytes decide first, one for each chance, then the seed does.
 pub struct Dice {
@@ -24,23 +26,23 @@ impl Dice {
     }
 }
 
-impl RngCore for Dice {
-    fn next_u32(&mut self) -> u32 {
+impl TryRng for Dice {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
         let rest = self.rest.next_u32();
+        let byte = self.bytes.next();
         // The highest byte alone decides almost everything: ranges are drawn from the top.
-        self.bytes
-            .next()
-            .map_or(rest, |byte| u32::from(byte) << 24 | rest >> 8)
+        Ok(byte.map_or(rest, |byte| u32::from(byte) << 24 | rest >> 8))
     }
 
-    fn next_u64(&mut self) -> u64 {
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
         let rest = self.rest.next_u64();
-        self.bytes
-            .next()
-            .map_or(rest, |byte| u64::from(byte) << 56 | rest >> 8)
+        let byte = self.bytes.next();
+        Ok(byte.map_or(rest, |byte| u64::from(byte) << 56 | rest >> 8))
     }
 
-    fn fill_bytes(&mut self, into: &mut [u8]) {
-        self.rest.fill_bytes(into);
+    fn try_fill_bytes(&mut self, into: &mut [u8]) -> Result<(), Infallible> {
+        self.rest.try_fill_bytes(into)
     }
 }

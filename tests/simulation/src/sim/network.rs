@@ -10,7 +10,7 @@ use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::NodeId;
 use multiraft_judges_wire::codec::{Item, decode, encode};
 use multiraft_judges_wire::queue::Lane;
-use rand::Rng;
+use rand::RngExt;
 
 use super::dice::Dice;
 use super::faults::{Counters, Fault, FaultSet};

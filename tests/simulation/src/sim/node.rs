@@ -22,7 +22,7 @@ use multiraft_judges_wire::snapshot::Receiver;
 use multiraft_logdb::sim::{Marks, SimDisk};
 use multiraft_logdb::{Error, Identity, LogDb, Options, SnapshotDir, Turn, Writer};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::client::OpId;
 use super::dice::Dice;

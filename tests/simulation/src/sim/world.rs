@@ -30,7 +30,7 @@ use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{Log, PeerAddress, Unsent};
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 use multiraft_judges_wire::codec::Item;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 pub use self::enrolment::Cases;

@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use fuser::{
-    BackgroundSession, BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem,
-    FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr,
+    BackgroundSession, Config, Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem,
+    FopenFlags, Generation, INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr,
     ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLseek, ReplyStatfs,
-    ReplyWrite, Request, TimeOrNow, WriteFlags, spawn_mount,
+    ReplyWrite, Request, SecurityContext, SetAttr, Whence, WriteFlags, spawn_mount,
 };
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Disk, DiskFile};
@@ -279,22 +279,12 @@ impl Filesystem for Files {
         &self,
         _: &Request,
         inode: INodeNo,
-        _: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<std::time::SystemTime>,
+        changes: SetAttr,
         _: Option<FileHandle>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<std::time::SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
-        let done = match size {
+        let done = match changes.size {
             None => Ok(()),
             Some(0) => self.empty(inode),
             Some(_) => Err(Errno::EINVAL), // the log never does it
@@ -310,11 +300,12 @@ impl Filesystem for Files {
         _: &Request,
         _: INodeNo,
         name: &OsStr,
-        _: u32,
-        _: u32,
-        _: i32,
+        _: Mode,
+        _: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         match self.create(name) {
@@ -376,7 +367,7 @@ impl Filesystem for Files {
         _: FileHandle,
         offset: u64,
         length: u64,
-        _: i32,
+        _: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         if !self.reserves {
@@ -392,8 +383,8 @@ impl Filesystem for Files {
         _: &Request,
         _: INodeNo,
         _: FileHandle,
-        offset: i64,
-        _: i32,
+        offset: u64,
+        _: Whence,
         reply: ReplyLseek,
     ) {
         reply.offset(offset);

@@ -7,7 +7,7 @@ use multiraft_engine::state_machine::StateMachine;
 use multiraft_proto::etcdserverpb::alarm_request::AlarmAction;
 use multiraft_proto::etcdserverpb::{AlarmRequest, AlarmType, LeaseGrantRequest};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::broadcast::Receiver;
 
 use super::restore::{restore, state_of};

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::thread;
 
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::store::tests::Disk;

@@ -373,7 +373,7 @@ fn long_keys_go_a_few_at_a_time() {
     };
     let machine = Arc::clone(&bench.machine);
     let work = |request| work(&machine, &request);
-    for letter in [b'a', b'b', b'b'] {
+    for letter in *b"abb" {
         work(Request::Put(long(letter, 5))).unwrap();
         bench.put(long(letter, 5)).unwrap();
     }

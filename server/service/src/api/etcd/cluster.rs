@@ -145,9 +145,9 @@ impl<B: Backend> ClusterService<B> {
                     etcd_settings.name.clone(),
                     etcd_settings.client_urls.clone(),
                 ),
-                (Some(_), peer) => peer
-                    .map(|peer| (peer.name.clone(), peer.client_urls.clone()))
-                    .unwrap_or_default(),
+                (Some(_), peer) => {
+                    peer.map_or_default(|peer| (peer.name.clone(), peer.client_urls.clone()))
+                }
                 (None, _) => (
                     format!("node-{node}"),
                     client_url(node, member.role).into_iter().collect(),

@@ -121,9 +121,7 @@ impl Metrics {
         {
             // `survey` returns a summary of each local replica.
             let summaries = timeout(ENGINE_TIMEOUT, self.node.host.survey(&[])).await;
-            let totals = summaries
-                .map(|summaries| self.group_totals(&summaries))
-                .unwrap_or_default();
+            let totals = summaries.map_or_default(|summaries| self.group_totals(&summaries));
             *cache = Some((Instant::now(), [totals, self.cluster.registry()]));
         }
         let (node, process) = (

@@ -84,8 +84,7 @@ impl EventHub {
             .lock()
             .groups
             .get(&group)
-            .map(|group| group.leader_history.clone())
-            .unwrap_or_default()
+            .map_or_default(|group| group.leader_history.clone())
     }
 
     /// Returns how many leaders of a group were seen since the node's start.

@@ -13,7 +13,7 @@ use multiraft_proto::mvccpb::KeyValue;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
@@ -55,9 +55,7 @@ impl Ledger {
 fn draw(keys: &mut Keys, revision: i64, rng: &mut SmallRng) -> TxnRequest {
     let step = keys.get(STEP.as_bytes()).map_or(0, |it| it.mod_revision);
     let count = rng.random_range(0..4);
-    let names = (0..KEYS)
-        .map(|it| it.to_string())
-        .choose_multiple(rng, count);
+    let names = (0..KEYS).map(|it| it.to_string()).sample(rng, count);
     let change = |name: String| {
         if name != STEP && rng.random_ratio(1, 3) {
             keys.remove(name.as_bytes());

@@ -61,10 +61,7 @@ impl Campaign {
     ) -> Result<(), Problem> {
         let at_risk = match mishap {
             Mishap::KillLeader => self.kill_leader(ledger).await?,
-            Mishap::MoveLedger => {
-                self.move_ledger(ledger, &NODES.choose_multiple(rng, 3))
-                    .await?
-            }
+            Mishap::MoveLedger => self.move_ledger(ledger, &NODES.sample(rng, 3)).await?,
             Mishap::EarlyCompaction => self.compact_early(ledger).await?,
             Mishap::Outage => self.lose_bucket(ledger).await?,
             Mishap::Rewind => self.rewind(ledger).await?,

@@ -3,7 +3,7 @@
 use std::os::unix::fs::symlink;
 
 use multiraft_server_backup::time::Time;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;

@@ -102,7 +102,7 @@ impl Disaster {
             }
             let is_warned = row["warnings"].as_array().is_some_and(|it| !it.is_empty());
             let complete = match asked {
-                Some(asked) => Some(asked).filter(|_| !is_warned),
+                Some(asked) => (!is_warned).then_some(asked),
                 None => time(&check["completeUntil"]).filter(|_| is_verified),
             };
             self.count(if is_warned {
@@ -179,7 +179,7 @@ impl Disaster {
         {
             let (name, first) = (&tenant.name, self.first_revision(tenant));
             let last = restored.row(name)["revision"].as_i64().unwrap_or(0);
-            for revision in (first..last).choose_multiple(rng, self.options.points) {
+            for revision in (first..last).sample(rng, self.options.points) {
                 let copy = format!("{name}-at-{revision}");
                 let line =
                     format!("group restore {name} --revision {revision} --as {copy} {source}");

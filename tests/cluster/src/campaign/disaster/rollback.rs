@@ -5,7 +5,7 @@ use std::process::Command;
 use std::{fs, io};
 
 use multiraft_server_backup::time::Time;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::probe::Probe;
@@ -55,7 +55,7 @@ impl Disaster {
         let (time, used) = (Time::now(), site.record(DROPPED).await?.group_id);
 
         let (is_unreachable, puts) = (rng.random(), rng.random_range(0..12));
-        let compacted = Some(rng.random_range(2..puts + 3)).filter(|_| rng.random());
+        let compacted = rng.random::<bool>().then(|| rng.random_range(2..puts + 3));
         self.note(&format!("a rollback; bucket unreachable: {is_unreachable}, puts: {puts}, compacted: {compacted:?}"));
         let usual = self.bucket.mood.lock().clone();
         if is_unreachable {

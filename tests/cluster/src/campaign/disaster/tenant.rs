@@ -14,7 +14,7 @@ use multiraft_proto::etcdserverpb::{
 };
 use multiraft_server_backup::time::Time;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use tokio::time::sleep;

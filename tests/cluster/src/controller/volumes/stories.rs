@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use multiraft_proto::admin::GroupStatus;
 use multiraft_proto::admin::group_status::Role;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use tonic::Status;
 

@@ -212,9 +212,7 @@ impl Invariants {
 
     /// Up to where a node's log is compacted: only its state has what was there.
     pub fn compacted(&self, id: NodeId, group: GroupId) -> Index {
-        self.log(id, group)
-            .map(|log| log.compacted)
-            .unwrap_or_default()
+        self.log(id, group).map_or_default(|log| log.compacted)
     }
 
     fn log(&self, id: NodeId, group: GroupId) -> Option<&Shadow> {

@@ -3,7 +3,7 @@
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::traits::Log;
 use multiraft_engine::types::{GroupId, Index, NodeId, Term};
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use crate::sim::client::{Ask, OpId};

@@ -6,7 +6,7 @@ use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{Member, MemberRole};
 use multiraft_engine::shard::ShardInput;
 use multiraft_engine::types::{GroupId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use crate::sim::faults::Fault;

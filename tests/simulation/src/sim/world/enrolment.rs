@@ -18,7 +18,7 @@ use std::num::NonZeroU64;
 use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::types::{GroupId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use crate::sim::Enrolment;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::types::GroupId;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use crate::sim::faults::Fault;

@@ -8,7 +8,7 @@ use multiraft_engine::shard::ShardInput;
 use multiraft_engine::snapshot::SnapshotStore;
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::{GroupId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{World, address};
 use crate::sim::faults::Fault;

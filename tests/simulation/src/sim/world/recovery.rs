@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::types::NodeId;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::World;

@@ -7,7 +7,7 @@ use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::types::{GroupId, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::{World, address};
 use crate::sim::trace::Kind;

@@ -15,7 +15,7 @@ use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::types::{GroupId, NodeId, Term};
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::settle::SETTLE_TICKS;

@@ -10,7 +10,7 @@ use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use super::chaos::with_addresses;

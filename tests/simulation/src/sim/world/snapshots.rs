@@ -7,7 +7,7 @@ use multiraft_engine::traits::{GroupWrite, Log};
 use multiraft_engine::types::{GroupId, Index, NodeId};
 use multiraft_logdb::sim::SimDisk;
 use multiraft_logdb::{Disk, SnapshotDir};
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use crate::sim::faults::Fault;

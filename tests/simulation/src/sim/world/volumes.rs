@@ -16,7 +16,7 @@ use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::shard::{GroupStatus, ShardInput};
 use multiraft_engine::types::{GroupId, NodeId};
 use multiraft_logdb::Turn;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use super::World;

@@ -4,7 +4,7 @@ use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::shard::GroupStatus;
 use multiraft_engine::state_machine::Withdrawal;
 use multiraft_engine::types::{GroupId, Index, NodeId};
-use rand::Rng;
+use rand::RngExt;
 
 use super::World;
 use crate::sim::faults::Fault;

@@ -140,10 +140,7 @@ fn node_counts(survey: &SurveyResponse) -> Counts<2> {
     for node in &survey.nodes {
         add(
             node.health(),
-            node.record
-                .as_ref()
-                .map(NodeRecord::wish)
-                .unwrap_or_default(),
+            node.record.as_ref().map_or_default(NodeRecord::wish),
             1,
         );
     }
