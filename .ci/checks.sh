@@ -61,9 +61,6 @@ campaign() {
 minimum_cargo() {
     local minimum home
     minimum=$(manifest rust-version)
-    home=$cache/tools/rust-$minimum
-    [ -x "$home/bin/cargo" ] || micromamba create -y -q -p "$home" -c conda-forge "rust=$minimum"
-    "$home/bin/rustc" --version | grep -F "rustc $minimum" || fail "$home/bin/rustc is not Rust $minimum"
-    RUSTC=$home/bin/rustc micromamba run -p "$home" \
-        cargo "$@" --locked --keep-going --target-dir "$CARGO_TARGET_DIR/minimum-rust"
+    rustc --version | grep -F "rustc $minimum." || fail "this needs Rust $minimum: install it, and name it in RUSTUP_TOOLCHAIN"
+    cargo "$@" --locked --keep-going --target-dir "$CARGO_TARGET_DIR/minimum-rust"
 }
