@@ -17,7 +17,7 @@ FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics
     --group-quota-of orders=8GiB,7=0 --group-rate-of orders=500 --cert-file node.pem --key-file node.key
     --trusted-ca-file ca.pem --client-crl-file ca.crl --token-file tokens --client-cert-auth --writer deploy --reader monitor
     --client shop --peer-cert-file peer.pem --peer-key-file peer.key --peer-trusted-ca-file peer-ca.pem
-    --peer-crl-file peer-ca.crl --refuse-node 8,9 --zone a --join one:5000 --memory 4GiB --max-streams 5000
+    --peer-crl-file peer-ca.crl --refuse-node 8,9 --zone a --join one:5000 --memory 4GiB --memory-limit 8GiB --max-streams 5000
     --backup-url file:///backups --backup-key-file backup.key""".split()
 # These exclude certificates, so they have a file of their own.
 INSECURE_FLAGS = "--seat 1 --join one:5000 --join-any seats:5000 --cluster-secret-file secret --insecure-peers --insecure-clients".split()
