@@ -5,6 +5,10 @@ use tracing_subscriber::EnvFilter;
 
 use super::args::LoggingArgs;
 
+/// The default levels of the storage libraries. `lsm_tree::tree` would warn of a small cache each time that a group's tree opens.
+/// Its only other warning is a failed pruning of versions, which the store repeats and reports itself.
+const STORAGE_LEVELS: &str = "fjall=warn,lsm_tree=warn,lsm_tree::tree=error";
+
 impl LoggingArgs {
     /// Checks that `--log-level` is valid.
     pub fn check(&self) -> Result<(), String> {
@@ -15,8 +19,8 @@ impl LoggingArgs {
     pub fn filter(&self, audit: LevelFilter) -> Result<EnvFilter, String> {
         let flag_error = |error: String| format!("--log-level {}: {error}", self.log_level);
         let given = directives(&self.log_level).map_err(flag_error)?;
-        // The storage libraries log only warnings by default. The user's directives come last, so they take precedence.
-        EnvFilter::try_new(format!("fjall=warn,lsm_tree=warn,audit={audit},{given}"))
+        // The user's directives come last, so they take precedence.
+        EnvFilter::try_new(format!("{STORAGE_LEVELS},audit={audit},{given}"))
             .map_err(|error| flag_error(error.to_string()))
     }
 }
