@@ -53,7 +53,7 @@ class Crate:
     def canonical(self, number: int) -> str:
         return "::".join(self.doc["paths"][str(number)]["path"])
 
-    def exports(self, module: Json, path: str, items: "Items") -> Iterator[tuple[str, str, str]]:
+    def exports(self, module: Json, path: str, items: Items) -> Iterator[tuple[str, str, str]]:
         """Each public path below a module, with the canonical path and the kind of the item that it names."""
         for item in map(self.item, module["inner"]["module"]["items"]):
             use = item["inner"].get("use")
