@@ -1,16 +1,17 @@
 #!/usr/bin/env python3
-"""Checks the manual's links and source paths, the links to it from other files, and the generated settings page."""
+"""Checks the manual's links and source paths, the links to it from other files, and the generated pages."""
 
 import os
 import re
 import sys
 from pathlib import Path
 
-from support import PROGRAM, REPOSITORY, anchor
+from support import REPOSITORY, anchor, main
 
 sys.path.append(str(REPOSITORY / "tests/generate"))
 
-from write_settings import COMMAND, PAGE, render
+from markdown_page import COMMAND
+from write_reference import render
 
 GENERATED = {"target", "node_modules", "corpus", "artifacts", "multiraft-data"}
 SOURCES = {".rs", ".py", ".js", ".proto", ".toml", ".txt", ".yml", ".yaml", ".service"}
@@ -53,12 +54,13 @@ def test():
     found = [(file, base, link) for file in files() for base, link in references(file)]
     assert {".md", ".yml"} <= {file.suffix for file, _, _ in found}, "the search found no links"
     problems = [f"{file.relative_to(REPOSITORY)}: {link} does not exist" for file, base, link in found if not resolves(base, link)]
-    if PAGE.read_text(encoding="utf-8") != render(PROGRAM):
-        problems.append(f"{PAGE.relative_to(REPOSITORY)} is stale: run `{COMMAND}`")
+    for page, text in render().items():
+        if not page.exists() or page.read_text(encoding="utf-8") != text:
+            problems.append(f"{page.relative_to(REPOSITORY)} is stale: run `{COMMAND}`")
     if problems:
         sys.exit("\n".join(problems))
     print(f"{len(found)} references resolve")
 
 
 if __name__ == "__main__":
-    test()
+    main(test)
