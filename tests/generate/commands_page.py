@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from help_text import Option, options, output, prose, sections
 from markdown_page import table, title
-from support import anchor
+from support import PROGRAM, anchor
 
 HEAD = title("Commands", "the doc comments of the subcommands and flags") + """\
 This page has the summary of each subcommand and flag. `multiraft SUBCOMMAND --help` adds details and examples.
@@ -54,8 +54,8 @@ def subcommands(words: list[str], help_text: str) -> Iterator[Command]:
             continue
         path = [*words, name]
         text = output(*path, "--help")
-        # `etcd` names itself without the program.
-        usage = re.search(r"^Usage: (?:multiraft )?(.*)", text, re.MULTILINE)[1]
+        # The usage begins with the name of the program's file, except that of `etcd`.
+        usage = re.search(r"^Usage: (.*)", text, re.MULTILINE)[1].removeprefix(f"{PROGRAM.name} ")
         parts = {} if " ".join(path) in ELSEWHERE else sections(text)
         found = {heading: tuple(options(part)) for heading, part in parts.items()}
         yield Command(" ".join(path), prose(summary), f"multiraft {usage}", "Commands" in parts, found)
