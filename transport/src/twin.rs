@@ -181,14 +181,16 @@ pub(crate) fn is_ruled_out(
 async fn dial(common: Arc<Common>, address: PeerAddress) {
     let evidence = &common.admission.twin;
     let times_reached_before = evidence.times_reached.load(Ordering::Relaxed);
+    let detected_before = *evidence.detected_at.lock();
     let connecting = handshake::connect_to_any(&common, &address);
     let outcome = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
-    // The handshake fails with `Duplicate` both if it reaches this process and if it reaches a twin. Only in the second case does it
-    // call `on_twin_reached`, which raises `times_reached`.
+    // The handshake fails with `Duplicate` if it reaches this process, a twin, or a peer that is connected to a twin. The last two cases
+    // are detections, and only the second raises `times_reached`.
     let has_reached_twin = evidence.times_reached.load(Ordering::Relaxed) > times_reached_before;
+    let has_detected_twin = *evidence.detected_at.lock() != detected_before;
     let reached = match outcome {
         _ if has_reached_twin => Reached::ItsTwin,
-        Ok(Err(Error::Duplicate(_))) => Reached::Itself,
+        Ok(Err(Error::Duplicate(_))) if !has_detected_twin => Reached::Itself,
         Ok(_) | Err(_) => Reached::Neither,
     };
     if reached == Reached::ItsTwin {

@@ -223,6 +223,21 @@ async fn a_copy_of_a_node_is_refused_until_the_connected_process_has_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_replaces_no_member_whose_former_address_belongs_to_a_peer() {
+    const BACKOFF: Duration = Duration::from_millis(50);
+    let two = node(2, Authentication::None).await;
+    let member = dialler(&Authentication::None).unwrap();
+    let _streams = connect(&member, &two).await.unwrap();
+    assert_eq!(two.next(), messages(1, Established));
+    let copy = end(1, |config| config.backoff_max = BACKOFF).await;
+    // A detection lasts two backoffs. With this pause, it expires while the result of its dial is still valid.
+    while two.transport.metrics().duplicates.get() < 5 {
+        assert!(!copy.transport.may_displace(&local(two.port()), false));
+        tokio::time::sleep(BACKOFF * 3 / 2).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_of_a_dialled_node_cannot_introduce_itself() {
     let (one, two) = (node(1, Authentication::None).await, end(2, |_| {}).await);
     one.transport.set_peer(id(2), vec![local(two.port())]);
