@@ -52,6 +52,11 @@ pub enum Standing {
     Lost,
 }
 
+impl Standing {
+    /// The engine's term for the released variant `Lost`.
+    pub(crate) const QUARANTINED: Self = Self::Lost;
+}
+
 /// The metadata of a replica, as the node's log stores it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
@@ -82,7 +87,7 @@ impl Description {
     pub fn lost(last: Option<&[u8]>) -> Self {
         let last = last.and_then(|bytes| Self::decode(bytes).ok());
         Self {
-            standing: Standing::Lost,
+            standing: Standing::QUARANTINED,
             is_witness: last.as_ref().is_some_and(|last| last.is_witness),
             membership: last.map_or_default(|last| last.membership),
         }
@@ -94,7 +99,7 @@ impl Description {
     }
 
     /// Returns the role and address that [`Self::encode_with_rejoin`] has stored in these bytes, if any.
-    pub(crate) fn rejoins_as(bytes: &[u8]) -> Option<Member> {
+    pub(crate) fn rejoin_target(bytes: &[u8]) -> Option<Member> {
         let [_version, _standing, membership @ ..] = bytes else {
             return None;
         };

@@ -132,7 +132,7 @@ pub fn load<M: StateMachine>(
     // `stored.compacted` is the last compacted entry. `stored.terms` lists the later entries, as one `(first, last, term)` for each term.
     let (compacted_index, _term) = stored.compacted;
     let has_log = !stored.terms.is_empty() || compacted_index > Index::ZERO;
-    if description.standing == Standing::Lost && !has_log {
+    if description.standing == Standing::QUARANTINED && !has_log {
         // The replica has lost its log, and must rejoin its group. Its state and snapshots are kept until the group continues
         // without it, because they may be the only remaining copy.
         return Ok(Loaded {

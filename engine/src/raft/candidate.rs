@@ -124,7 +124,7 @@ impl Group {
             "a leader steps down before it campaigns"
         );
         assert!(
-            !self.is_joining(),
+            !self.must_join(),
             "a replica without its log never campaigns"
         );
         self.hard_state.term = self.hard_state.term.next();
@@ -256,7 +256,7 @@ impl Group {
     /// If a configuration change has removed this replica from the voters, the candidate may not know that the change is committed.
     /// The replica then sends its commit index, so that the candidate applies the change.
     fn on_vote_refused(&mut self, candidate: NodeId, request: VoteRequest) {
-        if self.is_joining() {
+        if self.must_join() {
             self.request_barrier([candidate]);
         }
         self.maybe_send_commit_notice(candidate, request.configuration);

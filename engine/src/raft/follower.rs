@@ -37,7 +37,7 @@ impl Group {
         if !self.follow(from) || !self.is_well_formed(prev_index, prev_term, blocks) {
             return;
         }
-        if self.is_joining() {
+        if self.must_join() {
             // A joining replica takes no entries, but notes the leader's commit index. A peer may later claim that this replica is not a
             // member. The replica ignores that claim if the peer has applied less than this index, and so may have missed its addition.
             self.lifecycle.record_leader_index_if_joining(commit);
@@ -160,7 +160,7 @@ impl Group {
             let last = self.log.commit();
             self.acknowledge_up_to(from, last);
         }
-        if commit > self.log.last() && !self.is_joining() {
+        if commit > self.log.last() && !self.must_join() {
             // The leader believes that this log is longer, so the disk may have been restored from an older copy. A delayed
             // heartbeat looks the same, so the replica asks the leader for a fresh summary of its log.
             self.request_history(from);

@@ -70,7 +70,7 @@ impl Group {
                 // A member is *counted* unless it is joining, or the group has recorded another id (incarnation) for its node's data
                 // directory. The id changes when a disk is wiped.
                 !is_candidate_or_leader
-                    || (!self.is_joining() && self.report_of_other_incarnation().is_none()),
+                    || (!self.must_join() && self.report_of_other_incarnation().is_none()),
                 "only a counted member campaigns",
             ),
             (

@@ -180,7 +180,7 @@ impl Group {
     pub(crate) fn phases(&self) -> impl Iterator<Item = Phase> {
         let (stop_reason, standing) = (self.lifecycle.stop_reason(), self.standing());
         // A replica that rejoins remembers its former role, both while it is `Rejoining` and afterwards until it has that role again.
-        let seeks_former_role = self.rejoins_as().is_some();
+        let seeks_former_role = self.rejoin_target().is_some();
         let conditions = [
             (
                 Phase::Exporting,
@@ -190,7 +190,7 @@ impl Group {
                 Phase::Outcast,
                 matches!(stop_reason, Some(StopReason::Outcast)),
             ),
-            (Phase::Quarantined, standing == Standing::Lost),
+            (Phase::Quarantined, standing == Standing::QUARANTINED),
             (
                 Phase::Rejoining,
                 standing == Standing::Joining && seeks_former_role,
@@ -209,21 +209,25 @@ impl Group {
         (conditions.into_iter()).filter_map(|(phase, applies)| applies.then_some(phase))
     }
 
-    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk. `Standing::Lost` means quarantined.
+    /// Returns the replica's *standing*, a coarse form of its phase that is stored on disk. [`Standing::Lost`] means quarantined.
     pub fn standing(&self) -> Standing {
         if self.is_quarantined() {
-            Standing::Lost
-        } else if self.is_joining() {
+            Standing::QUARANTINED
+        } else if self.must_join() {
             Standing::Joining
         } else {
             Standing::Member
         }
     }
 
-    /// Whether the replica accepts no entries, because it is `Joining`, `Rejoining` or `Quarantined`. A quarantined replica counts as
-    /// joining here, because it must leave its group and join again.
-    pub fn is_joining(&self) -> bool {
+    /// Whether the replica must join its group before it accepts entries: it is `Joining`, `Rejoining` or `Quarantined`.
+    pub(crate) fn must_join(&self) -> bool {
         !self.lifecycle.is_member()
+    }
+
+    /// Whether the replica accepts no entries until it has joined its group. A quarantined replica must join again, so it counts too.
+    pub fn is_joining(&self) -> bool {
+        self.must_join()
     }
 
     /// Whether the replica is quarantined: it may have lost a vote or an acknowledged entry.
@@ -252,18 +256,18 @@ impl Group {
 
     /// Adds nodes to which a joining or quarantined replica sends its requests. Does nothing for a member, which knows its peers.
     pub(crate) fn add_contacts(&mut self, members: impl IntoIterator<Item = NodeId>) {
-        if self.is_joining() {
+        if self.must_join() {
             self.lifecycle.add_contacts(members);
         }
     }
 
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
-    pub(crate) fn rejoins_as(&self) -> Option<&Member> {
-        self.lifecycle.rejoins_as()
+    pub(crate) fn rejoin_target(&self) -> Option<&Member> {
+        self.lifecycle.rejoin_target()
     }
 
-    pub(crate) fn set_rejoins_as(&mut self, member: Option<Member>) {
-        self.lifecycle.set_rejoins_as(member);
+    pub(crate) fn set_rejoin_target(&mut self, member: Option<Member>) {
+        self.lifecycle.set_rejoin_target(member);
     }
 
     /// Enters [`Phase::Outcast`], unless the replica is exporting already.

@@ -365,7 +365,7 @@ impl Group {
     /// Without check-quorum, the result is always true. A deposed leader may then keep sending heartbeats, so this replica would
     /// never count as leaderless.
     fn may_have_stale_configuration(&self) -> bool {
-        self.is_joining()
+        self.must_join()
             || self.log.may_hold_conf_change()
             || !self.limits.check_quorum
             || self.election.leaderless_ticks >= LEADERLESS_TIMEOUTS * self.limits.election_ticks

@@ -40,7 +40,7 @@ impl<P, R> Shard<P, R> {
         }
         membership.record_founders(); // the initial members, by which a repeated call is recognized
         let description = Description::member(membership, self.turn.config.node);
-        // The replica replaces no earlier one, so its term and vote are empty, and `rejoins_as` is `None`.
+        // The replica replaces no earlier one, so its term and vote are empty, and `rejoin_target` is `None`.
         self.create(group, description, HardState::default(), None, Some(reply));
     }
 
@@ -76,16 +76,16 @@ impl<P, R> Shard<P, R> {
 
     /// Creates a replica with an empty log and no state. `hard_state` is the term and vote of this node's earlier replica, if any.
     ///
-    /// `rejoins_as` is set only for a rejoin. It is the role and address with which the new replica asks to join.
+    /// `rejoin_target` is set only for a rejoin. It is the role and address with which the new replica asks to join.
     pub(super) fn create(
         &mut self,
         group: GroupId,
         description: Description,
         hard_state: HardState,
-        rejoins_as: Option<&Member>,
+        rejoin_target: Option<&Member>,
         reply: Option<BootstrapReply>,
     ) {
-        let meta = description.encode_with_rejoin(rejoins_as);
+        let meta = description.encode_with_rejoin(rejoin_target);
         let stored = StoredGroup {
             group,
             meta: meta.clone(),

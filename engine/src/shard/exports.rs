@@ -150,7 +150,7 @@ impl<P, R> Replica<P, R> {
             let Some(reported_membership) = rival_membership.cloned() else {
                 return false;
             };
-            self.raft.set_rejoins_as(None); // the node does not join the group again after the deletion
+            self.raft.set_rejoin_target(None); // the node does not join the group again after the deletion
             self.set_desired_membership(turn, None); // cancels any request to join or leave
             self.stop_for_export(turn, reported_membership);
         }
@@ -201,10 +201,10 @@ impl<P, R> Replica<P, R> {
         // `rival_membership_to_join` is `Some` only if the replica is proven to have no client data.
         if turn.rejoin_policy == RejoinPolicy::Automatic
             && let Some(reported_membership) = self.raft.rival_membership_to_join().cloned()
-            && let Some(desired_member) = reported_membership.members.get(&self.raft.node())
+            && let Some(target) = reported_membership.members.get(&self.raft.node())
         {
             tracing::warn!(group = %self.group, "this replica has no client data, and joins the other history");
-            self.raft.set_rejoins_as(Some(desired_member.clone()));
+            self.raft.set_rejoin_target(Some(target.clone()));
             self.schedule_deletion(turn, reported_membership);
         }
     }

@@ -16,7 +16,7 @@
 //!
 //! - A rejoin is **pending** while it waits for the old replica's deletion (`pending_rejoin`). A join's caller then waits with it.
 //! - A rejoin after a wiped or rolled-back disk is called **automatic** (`shard/rejoining.rs`). It continues even if no caller waits.
-//!   `raft.rejoins_as()` returns the role and address that it requests, and `None` at all other times.
+//!   `raft.rejoin_target()` returns the role and address that it requests, and `None` at all other times.
 
 mod leave;
 mod pending_rejoin;
@@ -46,26 +46,23 @@ impl<P, R> Replica<P, R> {
         let Some(transitions) = &mut self.transitions else {
             return;
         };
-        // Each caller waits for a `desired_member`: a role and an address. The core asks the leader only for the last caller's pair.
-        // `granted_role` is `Some` once the leader has granted that pair. The callers that want another role are then refused.
-        let last_request = transitions
-            .join_callers
-            .last()
-            .map(|(desired_member, _)| desired_member);
+        // Each caller waits for a target: a role and an address. The core asks the leader only for the last caller's target.
+        // `granted_role` is `Some` once the leader has granted that target. The callers that want another role are then refused.
+        let last_request = transitions.join_callers.last().map(|(target, _)| target);
         let granted_role = last_request
-            .filter(|desired_member| raft.is_member_as(desired_member))
-            .map(|desired_member| desired_member.role);
+            .filter(|target| raft.is_member_as(target))
+            .map(|target| target.role);
         let wants_other_role =
-            |desired_member: &Member| granted_role.is_some_and(|role| role != desired_member.role);
+            |target: &Member| granted_role.is_some_and(|role| role != target.role);
         // Respond first to the callers that want another role, and then to those whose request is fulfilled. The rest keep waiting.
-        let refused = (transitions.join_callers)
-            .extract_if(.., |(desired_member, _)| wants_other_role(desired_member));
+        let refused =
+            (transitions.join_callers).extract_if(.., |(target, _)| wants_other_role(target));
         let other_role_error = || Err(JoinRefusal::OtherRole.into());
         turn.out
             .answers
             .extend(refused.map(|(_, reply)| AdminResponse::Join(reply, other_role_error())));
-        let joined = (transitions.join_callers)
-            .extract_if(.., |(desired_member, _)| raft.is_member_as(desired_member));
+        let joined =
+            (transitions.join_callers).extract_if(.., |(target, _)| raft.is_member_as(target));
         let joined = joined.map(|(_, reply)| AdminResponse::Join(reply, Ok(())));
         turn.out.answers.extend(joined);
     }
@@ -75,7 +72,7 @@ impl<P, R> Replica<P, R> {
         let callers = self.transitions().join_callers.drain(..);
         let responses = callers.map(|(_, reply)| AdminResponse::Join(reply, Err(reason.into())));
         turn.out.answers.extend(responses);
-        let is_automatic_rejoin = self.raft.rejoins_as().is_some();
+        let is_automatic_rejoin = self.raft.rejoin_target().is_some();
         if is_automatic_rejoin {
             self.on_rejoin_refused(turn, reason);
         } else if self.transitions().leave_callers.is_empty() {
@@ -105,11 +102,16 @@ impl<P, R> Shard<P, R> {
         let contacts: Vec<NodeId> = membership.members.keys().copied().collect();
         let peers = self.turn.peers_in(&membership);
         if !self.groups.contains_key(&group) {
-            self.create_joining(group, membership, member.role, /* rejoins_as */ None);
+            self.create_joining(
+                group,
+                membership,
+                member.role,
+                /* rejoin_target */ None,
+            );
         } else if self
             .groups
             .get(&group)
-            .is_some_and(|replica| replica.raft.is_joining())
+            .is_some_and(|replica| replica.raft.must_join())
         {
             // An earlier join is still running. Replace the peers' addresses, because this caller may have newer ones.
             self.turn.out.peers.push((group, peers));
@@ -154,14 +156,14 @@ impl<P, R> Shard<P, R> {
     /// Returns this node's role in the group, or `None` if it has no replica, is still joining, or is not a member.
     fn current_role(&self, group: GroupId) -> Option<MemberRole> {
         let replica = self.groups.get(&group)?;
-        if replica.raft.is_joining() {
+        if replica.raft.must_join() {
             return None;
         }
         let members = &replica.raft.membership().members;
         Some(members.get(&self.turn.config.node)?.role)
     }
 
-    /// Creates a replica that waits for the group's state. `rejoins_as` is the role and address to store for an automatic rejoin.
+    /// Creates a replica that waits for the group's state. `rejoin_target` is the role and address to store for an automatic rejoin.
     ///
     /// If this node had an earlier replica of the group, the new replica inherits these values from `left_groups`:
     /// - The term and the vote.
@@ -171,7 +173,7 @@ impl<P, R> Shard<P, R> {
         group: GroupId,
         mut membership: Membership,
         role: MemberRole,
-        rejoins_as: Option<&Member>,
+        rejoin_target: Option<&Member>,
     ) {
         let (hard_state, last_membership) = self.left_groups.remove(&group).unwrap_or_default();
         membership.index = last_membership.index;
@@ -184,6 +186,6 @@ impl<P, R> Shard<P, R> {
             membership,
         };
         // The last argument is the caller that waits for a new group's creation. A join has none.
-        self.create(group, description, hard_state, rejoins_as, None);
+        self.create(group, description, hard_state, rejoin_target, None);
     }
 }

@@ -43,10 +43,10 @@ impl<P, R> Shard<P, R> {
         self.insert(stored, loaded);
         self.with_replica(group, |replica, turn| {
             // A replica whose disk may have lost votes or entries is *quarantined*, and must *rejoin*: leave its group, and join again.
-            // This starts the rejoin, with the replica's former role and address (`desired_after_quarantine`). If `rejoins_as` is set,
+            // This starts the rejoin, with the replica's former role and address (`desired_after_quarantine`). If `rejoin_target` is set,
             // the rejoin began before the restart, and `insert` has already resumed it.
             if let Some(desired_membership) = replica.desired_after_quarantine()
-                && replica.raft.rejoins_as().is_none()
+                && replica.raft.rejoin_target().is_none()
             {
                 replica.set_desired_membership(turn, Some(desired_membership));
             }
@@ -95,14 +95,14 @@ impl<P, R> Shard<P, R> {
         let mut replica = Replica::new(group, raft, newest);
         replica.is_witness = is_witness;
         // The restart may have interrupted two activities, which the stored metadata records:
-        // - A rejoin after a loss of data. `rejoins_as` is the role and address to request.
+        // - A rejoin after a loss of data. `rejoin_target` is the role and address to request.
         // - An *export*, in which the replica stays stopped until its data has been saved to a file.
-        let rejoins_as = Description::rejoins_as(&stored.meta);
+        let rejoin_target = Description::rejoin_target(&stored.meta);
         if Description::is_exporting(&stored.meta) {
-            replica.raft.set_rejoins_as(rejoins_as);
+            replica.raft.set_rejoin_target(rejoin_target);
             replica.stop_for_export(turn, replica.raft.membership().clone());
-        } else if let Some(desired_member) = rejoins_as {
-            replica.start_or_resume_rejoin(turn, desired_member);
+        } else if let Some(target) = rejoin_target {
+            replica.start_or_resume_rejoin(turn, target);
         }
         if is_renewed {
             replica.write_description(turn);

@@ -5,19 +5,18 @@
 //! **uncounted**: it does not count towards a quorum. A rejoin makes it count again:
 //!
 //! 1. A peer reports a membership that has this node's former incarnation. The replica stops serving clients (`advance_rejoin`).
-//! 2. The replica chooses the role and address with which it will return (`on_uncounted`). The code calls this pair `desired_member`.
+//! 2. The replica chooses the role and address with which it will return (`on_uncounted`). This pair is the rejoin's **target**.
 //!    By default, it is the pair that the group has recorded.
 //! 3. The replica is deleted. An empty one takes its place, and asks to join (`start_or_resume_rejoin`).
 //! 4. The leader removes the former incarnation, and adds the new one (`on_join_request`). A future voter with data starts as a learner.
-//! 5. The rejoin ends when the replica has its desired role and address (`end_rejoin`). The replica then serves again.
+//! 5. The rejoin ends when the replica has reached its target (`end_rejoin`). The replica then serves again.
 //!
 //! A disk that was rolled back to an older copy keeps its incarnation, but may have lost votes or entries. Its replica is
 //! **quarantined**: it takes no part in Raft (`raft/extensions/quarantine.rs`). It then rejoins in the same way.
 //!
 //! The code uses these names:
 //!
-//! - `raft` is the **core**: the replica's Raft logic, which sends the join requests. Its `rejoins_as()` returns the `desired_member`
-//!   during a rejoin, and `None` otherwise.
+//! - `raft` is the **core**: the replica's Raft logic, which sends the join requests. Its `rejoin_target()` is `None` outside a rejoin.
 //! - `turn` is the state that all replicas of one **shard** (event loop) share.
 //! - `transitions()` holds the application's `Join` and `Leave` calls that wait for a response.
 
@@ -47,7 +46,7 @@ pub(crate) enum RejoinPolicy {
 impl<P, R> Replica<P, R> {
     /// Whether a rejoin is in progress, or a peer has reported that the group records another incarnation of this node.
     pub(super) fn is_uncounted_or_rejoining(&self) -> bool {
-        self.raft.rejoins_as().is_some() || self.raft.report_of_other_incarnation().is_some()
+        self.raft.rejoin_target().is_some() || self.raft.report_of_other_incarnation().is_some()
     }
 
     /// Returns the reason why the replica serves no clients during its rejoin.
@@ -62,30 +61,30 @@ impl<P, R> Replica<P, R> {
     /// Starts a rejoin if the core has detected that the disk was rolled back. The group first removes the quarantined replica.
     /// The remaining steps are the same as for an uncounted replica.
     pub(super) fn rejoin_if_rolled_back(&mut self, turn: &mut Turn<P, R>) {
-        if let Some(desired_member) = self.raft.take_rollback() {
+        if let Some(target) = self.raft.take_rollback() {
             let cause = Withdrawal::RolledBack.cause();
             tracing::error!(group = %self.group, "{cause}: it does not vote, and rejoins when the other voters have a quorum");
             // A rejoin that is already in progress keeps its role and address.
-            let desired_member = self.raft.rejoins_as().cloned().unwrap_or(desired_member);
-            self.start_or_resume_rejoin(turn, desired_member);
+            let target = self.raft.rejoin_target().cloned().unwrap_or(target);
+            self.start_or_resume_rejoin(turn, target);
         }
     }
 
-    /// Makes the replica stop serving, and ask to join with the role and address in `desired_member`.
+    /// Makes the replica stop serving, and ask to join with the role and address in `target`.
     ///
     /// The call has two uses:
     ///
     /// - It starts a rejoin after the disk was rolled back.
-    /// - It resumes a rejoin when a replica is created or loaded, with the `desired_member` that the log has stored. A node that
+    /// - It resumes a rejoin when a replica is created or loaded, with the target that the log has stored. A node that
     ///   restarts as a learner would otherwise never be promoted, and the group would lack a voter.
     ///
     /// The call does nothing if the replica already has this role and address. That happens after a completed rejoin, because the log
-    /// keeps the `desired_member` until the next membership change.
-    pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
-        if self.raft.is_member_as(&desired_member) {
+    /// keeps the target until the next membership change.
+    pub(super) fn start_or_resume_rejoin(&mut self, turn: &mut Turn<P, R>, target: Member) {
+        if self.raft.is_member_as(&target) {
             return;
         }
-        self.raft.set_rejoins_as(Some(desired_member.clone()));
+        self.raft.set_rejoin_target(Some(target.clone()));
         self.stop_serving(turn, self.withdrawal_during_rejoin());
         // The comparison with an empty membership makes the event list every member as changed.
         turn.emit(GroupEvent::MembershipChanged {
@@ -93,7 +92,7 @@ impl<P, R> Replica<P, R> {
             membership: self.raft.shared_membership(),
             changed: changed_nodes(&Membership::default(), self.raft.membership()),
         });
-        self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
+        self.set_desired_membership(turn, Some(DesiredMembership::Join(target)));
     }
 
     /// Handles the leader's side of a rejoin: passes a peer's request to join to the core.
@@ -116,15 +115,15 @@ impl<P, R> Replica<P, R> {
             .extend(self.raft.pending_rejoin_incarnation());
     }
 
-    /// Asks to join with the role and address in `desired_member`. A rejoin in progress adopts this role and address.
-    pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, desired_member: Member) {
-        if self.raft.rejoins_as().is_some() {
-            self.raft.set_rejoins_as(Some(desired_member.clone()));
+    /// Asks to join with the role and address in `target`. A rejoin in progress adopts this role and address.
+    pub(super) fn request_join(&mut self, turn: &mut Turn<P, R>, target: Member) {
+        if self.raft.rejoin_target().is_some() {
+            self.raft.set_rejoin_target(Some(target.clone()));
         }
-        self.set_desired_membership(turn, Some(DesiredMembership::Join(desired_member)));
+        self.set_desired_membership(turn, Some(DesiredMembership::Join(target)));
     }
 
-    /// Starts a rejoin if the replica is uncounted, or ends it once the replica has its desired role and address.
+    /// Starts a rejoin if the replica is uncounted, or ends it once the replica has reached its target.
     pub(super) fn advance_rejoin(&mut self, turn: &mut Turn<P, R>) {
         if self.phase() == Phase::Exporting {
             return; // the replica may hold the last copy of a write, so the rejoin waits until its data is saved to a file
@@ -133,8 +132,8 @@ impl<P, R> Replica<P, R> {
             self.on_uncounted(turn, reported_membership);
         } else if self
             .raft
-            .rejoins_as()
-            .is_some_and(|desired_member| self.raft.is_member_as(desired_member))
+            .rejoin_target()
+            .is_some_and(|target| self.raft.is_member_as(target))
         {
             tracing::info!(group = %self.group, "the group counts this replica again");
             self.end_rejoin(turn);
@@ -153,14 +152,14 @@ impl<P, R> Replica<P, R> {
             tracing::warn!(group = %self.group, "{}: {remedy}", Withdrawal::Uncounted.cause());
             self.stop_serving(turn, Withdrawal::Uncounted);
         }
-        // `rejoin_member` chooses the desired role and address, or returns `None` while a deletion is unsafe. A replica that may have
-        // data is deleted only after a quorum has confirmed that it is uncounted.
+        // `choose_rejoin_target` returns `None` while a deletion is unsafe. A replica that may have data is deleted only after a
+        // quorum has confirmed that it is uncounted.
         //
         // The application can override the choice: a `Join` call sets the role and the address, and a `Bootstrap` call the address.
         if turn.rejoin_policy == RejoinPolicy::Automatic
-            && let Some(desired_member) = self.raft.rejoin_member()
+            && let Some(target) = self.raft.choose_rejoin_target()
         {
-            self.raft.set_rejoins_as(Some(desired_member));
+            self.raft.set_rejoin_target(Some(target));
             self.delete_or_keep_for_export(turn, reported_membership);
         }
     }
@@ -178,15 +177,15 @@ impl<P, R> Replica<P, R> {
         }
         if reason == JoinRefusal::OtherRole || !self.transitions().leave_callers.is_empty() {
             self.end_rejoin(turn);
-        } else if let Some(desired_member) = self.raft.rejoins_as().cloned() {
+        } else if let Some(target) = self.raft.rejoin_target().cloned() {
             self.raft
-                .retry_membership_later(DesiredMembership::Join(desired_member));
+                .retry_membership_later(DesiredMembership::Join(target));
         }
     }
 
     /// Ends the rejoin. If a `Leave` call is waiting, its request is sent now. The leader would have ignored it during the rejoin.
     fn end_rejoin(&mut self, turn: &mut Turn<P, R>) {
-        self.raft.set_rejoins_as(None);
+        self.raft.set_rejoin_target(None);
         if !self.transitions().leave_callers.is_empty() {
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
             turn.out.wants_turn = true; // the shard runs its loop again at once, without waiting for an input
@@ -220,8 +219,8 @@ impl<P, R> Shard<P, R> {
         let recorded = replica.raft.membership().members.get(&envelope.from)?;
         let has_join_caller =
             replica.has_transition(|transitions| !transitions.join_callers.is_empty());
-        // `is_joining` is true until the group has added the replica again. Later requests, as for a promotion, replace no incarnation.
-        let asks_to_replace = replica.raft.rejoins_as().is_some() && replica.raft.is_joining();
+        // `must_join` is true until the group has added the replica again. Later requests, as for a promotion, replace no incarnation.
+        let asks_to_replace = replica.raft.rejoin_target().is_some() && replica.raft.must_join();
         asks_to_replace.then_some((&recorded.address, has_join_caller))
     }
 }

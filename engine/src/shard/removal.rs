@@ -104,7 +104,7 @@ impl<P, R> Shard<P, R> {
     /// Deletes the replica without the consent of its group. Its term and vote stay, as after any removal.
     pub fn discard(&mut self, group: GroupId) {
         self.with_replica(group, |replica, turn| {
-            replica.raft.set_rejoins_as(None); // cancels a rejoin that is in progress
+            replica.raft.set_rejoin_target(None); // cancels a rejoin that is in progress
             let membership = replica.raft.membership().clone();
             turn.scheduled_removals.insert(group, membership);
         });
@@ -115,7 +115,7 @@ impl<P, R> Shard<P, R> {
     pub(super) fn is_being_removed(&self, group: GroupId) -> bool {
         // A replica that is exported before a rejoin is exempt, so that the node still accepts a request to join this group.
         let will_rejoin =
-            (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoins_as().is_some());
+            (self.groups.get(&group)).is_some_and(|replica| replica.raft.rejoin_target().is_some());
         let phase = self.phase_of(group);
         phase == Some(Phase::Deleting)
             || (phase == Some(Phase::Exporting) && !will_rejoin)

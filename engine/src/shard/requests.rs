@@ -49,7 +49,7 @@ impl<P, R> Replica<P, R> {
     /// Whether the state machine has failed for this group, or has lost the group's data and no other member can send it.
     fn lacks_usable_state(&self) -> bool {
         // A joining replica needs a snapshot too, but it has lost nothing: it has not received the group's data yet.
-        let needs_repair = self.raft.log().needs_snapshot() && !self.raft.is_joining();
+        let needs_repair = self.raft.log().needs_snapshot() && !self.raft.must_join();
         self.failure().is_some() || (needs_repair && !self.has_other_data_voter())
     }
 }

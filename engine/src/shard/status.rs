@@ -103,7 +103,7 @@ impl<P, R> Replica<P, R> {
     pub(super) fn reported_failure(&self) -> Option<GroupError> {
         let raft = &self.raft;
         // A joining replica also needs a snapshot, but only because it still waits for its first state.
-        let needs_repair = raft.log().needs_snapshot() && !raft.is_joining();
+        let needs_repair = raft.log().needs_snapshot() && !raft.must_join();
         let lacks_remote_leader = raft.leader().is_none_or(|leader| leader == raft.node());
         let missing_state_error =
             || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
@@ -192,7 +192,7 @@ impl<P, R> Shard<P, R> {
             last: raft.log().last(),
             snapshot: replica.snapshots.index(),
             membership: raft.membership().clone(),
-            is_joining: raft.is_joining(),
+            is_joining: raft.must_join(),
             is_resting: raft.is_quiesced() && !has_shard_failed,
             failure: replica.reported_failure(),
             seen: raft.recovery_basis(),

@@ -52,7 +52,7 @@
 //!
 //! A replica that may have lost votes or entries is [quarantined](super::quarantine), and never votes. It also requests a barrier,
 //! but for another purpose: when a peer reports that the group has removed the replica, the barrier shows whether that report is
-//! outdated. `Group::is_joining` is true for a quarantined replica too.
+//! outdated.
 
 mod issue;
 mod readiness;
@@ -136,7 +136,7 @@ impl Group {
 
     /// Whether the replica needs a barrier, because it is joining or quarantined, and has none yet.
     pub(in crate::raft) fn awaits_barrier(&self) -> bool {
-        self.is_joining() && self.barrier().is_none()
+        self.must_join() && self.barrier().is_none()
     }
 
     /// Requests the barrier from each of these nodes. A follower does not forward the request, so each possible leader needs one.

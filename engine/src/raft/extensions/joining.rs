@@ -73,7 +73,7 @@ impl Group {
         lacks_barrier: bool,
     ) {
         // A joining replica cannot act for the group yet. A request with this node's own id is a delayed one, or from another process.
-        if self.is_joining() || request.node == self.node {
+        if self.must_join() || request.node == self.node {
             return;
         }
         // Messages must reach the joining node before it is a member, so `Effects::learned` passes its address to the transport.

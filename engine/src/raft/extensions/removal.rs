@@ -105,11 +105,11 @@ impl Group {
         let is_period_over = self.election.leaderless_ticks > 0
             && self.election.leaderless_ticks.is_multiple_of(period);
         // A new replica does not ask, because it would mistake its absence from the configuration for a removal. A replica is new if it
-        // has no first snapshot yet (`is_joining`), and has not been given the role that it has requested (`is_join_pending`).
+        // has no first snapshot yet (`must_join`), and has not been given the role that it has requested (`is_join_pending`).
         //
         // A learner that waits for its promotion has its snapshot, so it does ask. The promotion may be committed without its knowledge,
         // and the group may have no other possible leader.
-        let is_new_replica = self.is_joining() && self.is_join_pending();
+        let is_new_replica = self.must_join() && self.is_join_pending();
         let is_exempt = self.is_quarantined() || is_new_replica; // `quarantine.rs` sends the requests of a quarantined replica.
         // A replica also asks periodically until the membership records its incarnation, to learn whether another one is recorded.
         let is_incarnation_check_due = self.tick_incarnation_check();
@@ -135,7 +135,7 @@ impl Group {
 
     /// Whether this replica is joining or quarantined, or is missing from its own configuration.
     fn is_non_member(&self) -> bool {
-        self.is_joining() || !self.configuration.contains(self.node)
+        self.must_join() || !self.configuration.contains(self.node)
     }
 
     /// Responds to a `MembershipRequest`. A sender outside the configuration gets a removal notice. A member gets a response only if
@@ -157,7 +157,7 @@ impl Group {
     /// Sends this replica's report once the reported state is durable. `to_rpc` wraps the report in a message. A joining or
     /// quarantined replica sends nothing.
     pub(in crate::raft) fn send_report(&mut self, to: NodeId, to_rpc: fn(Report) -> Rpc) {
-        if self.is_joining() {
+        if self.must_join() {
             return;
         }
         self.send_when_durable(to, to_rpc(self.report(self.history_summary())));

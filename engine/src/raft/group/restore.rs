@@ -71,7 +71,7 @@ impl Group {
         let mut rng = SmallRng::seed_from_u64(seed);
         // A term above `MAX_TERM` shows that the disk is damaged. The hard state is then discarded, and the replica is quarantined.
         let hard_state = Some(stored.hard_state).filter(|state| state.term <= MAX_TERM);
-        let is_quarantined = standing == Standing::Lost || hard_state.is_none();
+        let is_quarantined = standing == Standing::QUARANTINED || hard_state.is_none();
         let hard_state = hard_state.unwrap_or_default();
         let mut lifecycle = Lifecycle::default();
         // A quarantined or joining replica is no member yet, and needs a barrier. The random number identifies its request for one.
@@ -90,7 +90,7 @@ impl Group {
             // 2. After the restart it regards the entry as uncommitted, and needs the peer's acknowledgement.
             // 3. The peer needs a snapshot that lists it as a member. No such snapshot can be taken before the entry is committed.
             log.commit_to(membership.index.min(log.last()));
-        } else if standing != Standing::Lost || log.last() == Index::ZERO {
+        } else if standing != Standing::QUARANTINED || log.last() == Index::ZERO {
             // A joining or quarantined replica has no usable data in its state machine, so it applies nothing until a snapshot arrives.
             //
             // The exception is a replica that was stored as quarantined (`Lost`) and has entries. Its disk was restored from an older

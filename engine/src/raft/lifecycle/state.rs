@@ -37,7 +37,7 @@ struct Details {
     /// The removal notices that the replica has accepted.
     removal_notices: Option<RemovalNotices>,
     /// The role and the address with which the replica rejoins automatically, after its disk was wiped or rolled back.
-    rejoins_as: Option<Member>,
+    rejoin_target: Option<Member>,
     /// Set once the replica has stopped for an export.
     stop_reason: Option<StopReason>,
     /// Further nodes to which this replica sends its requests, because the stored membership can be outdated. They come from the
@@ -89,7 +89,7 @@ impl Lifecycle {
             && self.stop_reason().is_none()
     }
 
-    /// Marks the replica as joining, or as quarantined if `quarantine` is set. All other state is reset, except `rejoins_as`.
+    /// Marks the replica as joining, or as quarantined if `quarantine` is set. All other state is reset, except `rejoin_target`.
     pub(in crate::raft) fn await_membership(
         &mut self,
         barrier: Barrier,
@@ -107,7 +107,7 @@ impl Lifecycle {
         self.update(|details| {
             *details = Details {
                 awaiting: Some(awaiting),
-                rejoins_as: details.rejoins_as.take(),
+                rejoin_target: details.rejoin_target.take(),
                 ..Details::default()
             };
         });
@@ -148,12 +148,12 @@ impl Lifecycle {
         self.update(|details| details.removal_notices = None);
     }
 
-    pub(in crate::raft) fn rejoins_as(&self) -> Option<&Member> {
-        self.details.as_ref()?.rejoins_as.as_ref()
+    pub(in crate::raft) fn rejoin_target(&self) -> Option<&Member> {
+        self.details.as_ref()?.rejoin_target.as_ref()
     }
 
-    pub(in crate::raft) fn set_rejoins_as(&mut self, member: Option<Member>) {
-        self.update(|details| details.rejoins_as = member);
+    pub(in crate::raft) fn set_rejoin_target(&mut self, member: Option<Member>) {
+        self.update(|details| details.rejoin_target = member);
     }
 
     pub(super) fn stop_reason(&self) -> Option<&StopReason> {
@@ -221,7 +221,7 @@ impl Lifecycle {
     /// not rejoin.
     fn update(&mut self, edit: impl FnOnce(&mut Details)) {
         edit(self.details.get_or_insert_default());
-        if self.is_settled() && self.rejoins_as().is_none() {
+        if self.is_settled() && self.rejoin_target().is_none() {
             self.details = None;
         }
     }

@@ -7,7 +7,7 @@
 //! There are two kinds of rejoin ([`super::pending_rejoin`]):
 //!
 //! - An **automatic rejoin** usually follows a wiped or rolled-back disk. The leader would ignore a request to leave during such a
-//!   rejoin, so the request waits until the rejoin has ended. `raft.rejoins_as()` is `Some` meanwhile.
+//!   rejoin, so the request waits until the rejoin has ended. `raft.rejoin_target()` is `Some` meanwhile.
 //! - A **rejoin after quarantine** follows damage to the log, through which the replica may have lost a vote or an entry.
 
 use crate::error::LeaveError;
@@ -65,7 +65,7 @@ impl<P, R> Replica<P, R> {
         self.transitions().leave_callers.push(reply);
         if self.may_leave_unilaterally() {
             self.abandon_join(turn);
-        } else if self.raft.rejoins_as().is_none() {
+        } else if self.raft.rejoin_target().is_none() {
             // No automatic rejoin is running, so the node asks to leave at once. Otherwise `end_rejoin` asks later.
             self.set_desired_membership(turn, Some(DesiredMembership::Leave));
         }
@@ -98,7 +98,11 @@ impl<P, R> Replica<P, R> {
         self.transitions().leave_callers.clear();
         let should_delete = self.may_leave_unilaterally();
         // The node starts a rejoin by itself, so a caller cannot cancel it. During a rejoin, the replica keeps asking to join.
-        let automatic_rejoin = self.raft.rejoins_as().cloned().map(DesiredMembership::Join);
+        let automatic_rejoin = self
+            .raft
+            .rejoin_target()
+            .cloned()
+            .map(DesiredMembership::Join);
         self.set_desired_membership(
             turn,
             automatic_rejoin.or_else(|| self.desired_after_quarantine()),

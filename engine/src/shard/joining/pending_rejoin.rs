@@ -10,7 +10,7 @@
 //! There are two kinds of rejoin. Although the node starts both, only the first is called "automatic":
 //!
 //! - An **automatic rejoin** usually follows a wiped, replaced or rolled-back disk ([`crate::shard::rejoining`]). It is stored in the
-//!   log, so it survives a restart. `raft.rejoins_as()` returns the role and address to request, and is set only for this kind.
+//!   log, so it survives a restart. `raft.rejoin_target()` returns the role and address to request, and is set only for this kind.
 //! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
 //!   acknowledged entry. It asks to join again with its former role and address.
 
@@ -25,7 +25,7 @@ use crate::types::GroupId;
 /// A pending rejoin of either kind. It starts when the old replica has been deleted.
 pub(in crate::shard) struct Rejoin {
     /// The role and address to request.
-    desired_member: Member,
+    target: Member,
     /// Callers that wait for the join, each with the role and address that it requested.
     pub(super) join_callers: Vec<(Member, JoinReply)>,
     /// Callers that wait for the node to leave after it has rejoined. Only an automatic rejoin has any.
@@ -36,9 +36,9 @@ pub(in crate::shard) struct Rejoin {
 
 impl Rejoin {
     /// Returns an automatic rejoin that a restart has interrupted.
-    pub(in crate::shard) fn resumed(desired_member: Member) -> Self {
+    pub(in crate::shard) fn resumed(target: Member) -> Self {
         Self {
-            desired_member,
+            target,
             join_callers: Vec::new(),
             leave_callers: Vec::new(),
             is_automatic: true,
@@ -48,7 +48,7 @@ impl Rejoin {
     /// Returns the role and address to store in the log, so that the rejoin survives a restart. Only an automatic rejoin stores
     /// them.
     pub(in crate::shard) fn member_to_store(&self) -> Option<&Member> {
-        self.is_automatic.then_some(&self.desired_member)
+        self.is_automatic.then_some(&self.target)
     }
 
     /// Returns a `Fenced` error for each waiting caller, after a failure of the log has permanently stopped the shard (the event loop
@@ -67,8 +67,8 @@ impl Rejoin {
 impl<P, R> Replica<P, R> {
     /// Takes the rejoin that must follow this replica's deletion, if any.
     pub(in crate::shard) fn take_rejoin(&mut self) -> Option<Rejoin> {
-        let rejoins_as = self.raft.rejoins_as().cloned();
-        let is_automatic = rejoins_as.is_some();
+        let rejoin_target = self.raft.rejoin_target().cloned();
+        let is_automatic = rejoin_target.is_some();
         // `transitions()` is the replica's state for changes in progress, which includes the callers that wait for them.
         let leave_callers = if is_automatic {
             std::mem::take(&mut self.transitions().leave_callers)
@@ -80,10 +80,10 @@ impl<P, R> Replica<P, R> {
             .raft
             .requested_member()
             .filter(|_| self.raft.is_quarantined());
-        let desired_member = rejoins_as.or(requested_in_quarantine)?;
+        let target = rejoin_target.or(requested_in_quarantine)?;
         let join_callers = std::mem::take(&mut self.transitions().join_callers);
         Some(Rejoin {
-            desired_member,
+            target,
             join_callers,
             leave_callers,
             is_automatic,
@@ -93,8 +93,8 @@ impl<P, R> Replica<P, R> {
     /// Returns a request to join with the former role and address, if the replica is quarantined and knows them.
     pub(in crate::shard) fn desired_after_quarantine(&self) -> Option<DesiredMembership> {
         let members = &self.raft.membership().members;
-        let desired_member = members.get(&self.raft.node());
-        desired_member
+        let target = members.get(&self.raft.node());
+        target
             .filter(|_| self.raft.is_quarantined())
             .cloned()
             .map(DesiredMembership::Join)
@@ -112,15 +112,15 @@ impl<P, R> Shard<P, R> {
     ) {
         // The group may already have removed this node, but the new replica's membership must list it.
         let own_member = reported_membership.members.entry(self.turn.config.node);
-        own_member.or_insert_with(|| rejoin.desired_member.clone());
+        own_member.or_insert_with(|| rejoin.target.clone());
         self.create_joining(
             group,
             reported_membership,
-            rejoin.desired_member.role,
+            rejoin.target.role,
             rejoin.member_to_store(),
         );
         let Rejoin {
-            desired_member,
+            target,
             join_callers,
             leave_callers,
             ..
@@ -128,7 +128,7 @@ impl<P, R> Shard<P, R> {
         // The last caller's request takes precedence over the rejoin's own role and address.
         let member_to_request = join_callers
             .last()
-            .map_or(desired_member, |(requested, _)| requested.clone());
+            .map_or(target, |(requested, _)| requested.clone());
         self.with_replica(group, |replica, turn| {
             replica.transitions().join_callers = join_callers;
             replica.transitions().leave_callers = leave_callers;

@@ -29,7 +29,7 @@ impl<P, R> Replica<P, R> {
     /// - Rejoining the group after a loss of data.
     /// - Exporting the replica's data to a file before the replica is deleted.
     pub(in crate::shard) fn encoded_description(&self) -> Bytes {
-        let encoded = (self.description()).encode_with_rejoin(self.raft.rejoins_as());
+        let encoded = (self.description()).encode_with_rejoin(self.raft.rejoin_target());
         let awaits_export = self.raft.membership_after_export().is_some();
         if awaits_export {
             Description::with_export_note(&encoded)

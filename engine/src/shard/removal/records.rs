@@ -22,8 +22,8 @@ impl<P, R> Shard<P, R> {
         let record = (stored.hard_state, membership.clone().into());
         self.left_groups.insert(stored.group, record);
         // During a rejoin, the record (`meta`) also has the role and address with which the replica asks to join.
-        if let Some(desired_member) = Description::rejoins_as(&stored.meta) {
-            self.rejoin(stored.group, Rejoin::resumed(desired_member), membership);
+        if let Some(target) = Description::rejoin_target(&stored.meta) {
+            self.rejoin(stored.group, Rejoin::resumed(target), membership);
         }
     }
 

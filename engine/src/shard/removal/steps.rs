@@ -61,7 +61,7 @@ impl<P, R> Shard<P, R> {
         self.turn.supervision.outcasts.lock().remove(&group);
         self.turn.supervision.pending_exports.lock().remove(&group);
         // A replica that is deleted in order to rejoin is not reported as having left.
-        if replica.raft.rejoins_as().is_none() {
+        if replica.raft.rejoin_target().is_none() {
             replica.announce_leaving(&mut self.turn, &membership);
         }
         // A quarantined replica may have lost its term and membership. The log keeps a record of it even if both are empty.
@@ -93,10 +93,10 @@ impl<P, R> Shard<P, R> {
             is_witness: false,
             membership: removing.membership.clone(),
         };
-        let desired_member = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
+        let target = removing.rejoin.as_ref().and_then(Rejoin::member_to_store);
         self.removal_writes.push(GroupWrite {
             remove: true,
-            meta: needs_record.then(|| description.encode_with_rejoin(desired_member)),
+            meta: needs_record.then(|| description.encode_with_rejoin(target)),
             hard_state: needs_record.then_some(hard_state),
             ..GroupWrite::new(group)
         });
@@ -206,7 +206,7 @@ impl<P, R> Replica<P, R> {
     /// Emits the events which report that this node has left the group, and clears the group's peer addresses.
     fn announce_leaving(&self, turn: &mut Turn<P, R>, membership: &Membership) {
         let (group, old) = (self.group, self.raft.membership());
-        if !self.raft.is_joining() && old != membership {
+        if !self.raft.must_join() && old != membership {
             turn.emit(GroupEvent::MembershipChanged {
                 group,
                 membership: membership.clone().into(),

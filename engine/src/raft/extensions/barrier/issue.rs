@@ -54,7 +54,7 @@ impl Group {
         // This replica must be sure that it has lost no entries. A member that was wiped and bootstrapped again has the initial
         // membership, at index 0, and may have received the first entries again. Only the record of its own data directory is proof.
         let is_proven_member = self.membership.index > Index::ZERO
-            && !self.is_joining()
+            && !self.must_join()
             && self.is_own_incarnation_recorded();
         let may_issue = is_proven_member
             // The group must not know this node with another data directory (incarnation), which may have held further entries.

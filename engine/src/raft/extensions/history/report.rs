@@ -56,7 +56,7 @@ impl Group {
     /// Returns the body of a message that reports this replica's membership, its applied index and this summary.
     pub(in crate::raft) fn report(&self, history: HistorySummary) -> Report {
         let mut membership = self.shared_membership();
-        if self.is_joining() {
+        if self.must_join() {
             // A replica that is still joining its group has only the membership that it was created with, which may be outdated. It
             // reports all members as learners without incarnations. No peer can then mistake the report for proof of its own removal.
             let mut members = membership.members.clone();

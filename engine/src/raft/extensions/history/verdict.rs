@@ -47,8 +47,8 @@ impl Group {
             .map(|notices| &notices.newest().incarnations);
         let from_membership = &self.membership.incarnations;
         // The evidence has no incarnations at all if the membership has none, or if the replica is new. A new replica has only the
-        // membership that it was created with, which proves nothing. `is_joining` is true for new and for quarantined replicas.
-        let is_new_replica = self.is_joining() && !self.is_quarantined();
+        // membership that it was created with, which proves nothing.
+        let is_new_replica = self.must_join() && !self.is_quarantined();
         let uses_incarnations = !from_membership.is_empty() && !is_new_replica;
         let recorded_incarnations = from_membership
             .iter()
@@ -182,7 +182,7 @@ impl Group {
     /// and the peer's snapshot could overwrite this replica's data. A joining replica has no data to export.
     fn must_export_before_accepting(&self, own: &HistorySummary, theirs: &HistorySummary) -> bool {
         let lacks_export = matches!(self.history.export, Export::Unneeded | Export::Needed);
-        lacks_export && !self.is_joining() && theirs.has_dropped_marks_needed_by(own)
+        lacks_export && !self.must_join() && theirs.has_dropped_marks_needed_by(own)
     }
 
     /// Handles the deferred messages of a peer that has passed its check. If the peer leads, the replica may follow it from now on.
@@ -267,14 +267,14 @@ impl Group {
             leader_mark.is_some_and(|mark| mark.first_index <= leader.acknowledged);
         let lacks_entry = self.log.last() < leader.acknowledged
             || (is_acknowledged_in_term && self.log.last_term() != term);
-        has_current_nonce && lacks_entry && !self.is_joining()
+        has_current_nonce && lacks_entry && !self.must_join()
     }
 
     /// Handles a peer of an earlier release, which has no summary. The peer is trusted, unless it is a rival or the group has
     /// recorded another incarnation of its node.
     pub(super) fn on_history_unsupported(&mut self, sender: Sender) {
         let deferred = self.take_deferred(sender);
-        let has_other_incarnation = !self.is_joining()
+        let has_other_incarnation = !self.must_join()
             && self
                 .membership
                 .has_other_incarnation(sender.node, sender.incarnation);

@@ -42,14 +42,14 @@ impl Group {
     ///
     /// A replica may have data if its log has entries, or if it is *quarantined*. A quarantined replica may have lost log entries to a
     /// corrupt or rolled-back disk, but its state machine's data remains.
-    pub(crate) fn rejoin_member(&self) -> Option<Member> {
+    pub(crate) fn choose_rejoin_target(&self) -> Option<Member> {
         let reported = self.report_of_other_incarnation()?;
         let may_have_data = self.log.last() > Index::ZERO || self.is_quarantined();
         if may_have_data && !self.lifecycle.removal_notices()?.has_quorum() {
             return None;
         }
         // A replica that is already joining keeps the role and address that it has requested.
-        if let Some(requested) = self.requested_member().filter(|_| self.is_joining()) {
+        if let Some(requested) = self.requested_member().filter(|_| self.must_join()) {
             return Some(requested);
         }
         let mut member = reported.members.get(&self.node)?.clone();

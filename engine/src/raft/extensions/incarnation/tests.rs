@@ -66,7 +66,7 @@ fn after_reports(incarnations: [u64; 3]) -> Group {
 #[test]
 fn a_second_founding_does_not_displace_a_replica() {
     let replica = after_reports([11, 21, 31]);
-    assert_eq!(replica.rejoin_member(), None);
+    assert_eq!(replica.choose_rejoin_target(), None);
     assert!(
         !replica.group_has_other_incarnation(),
         "it still votes in its own history"
@@ -75,5 +75,5 @@ fn a_second_founding_does_not_displace_a_replica() {
 
 #[test]
 fn a_former_disk_rejoins_its_own_history() {
-    assert!(after_reports([10, 20, 31]).rejoin_member().is_some());
+    assert!(after_reports([10, 20, 31]).choose_rejoin_target().is_some());
 }

@@ -97,7 +97,7 @@ impl Group {
     /// - The group has not recorded this node's current incarnation yet.
     pub(crate) fn is_member_as(&self, requested: &Member) -> bool {
         let member = self.membership.members.get(&self.node);
-        !self.is_joining()
+        !self.must_join()
             && self.is_own_incarnation_recorded()
             && !self.is_stopped_by_conflict()
             && self.membership.joint.is_none()
@@ -168,9 +168,7 @@ impl Group {
     /// Whether this replica is joining as a *new* witness, that is, one whose node is not wiped.
     pub(in crate::raft) fn joins_as_witness(&self) -> bool {
         let role = self.requested_member().map(|requested| requested.role);
-        role == Some(MemberRole::Witness)
-            && self.is_joining()
-            && !self.group_has_other_incarnation()
+        role == Some(MemberRole::Witness) && self.must_join() && !self.group_has_other_incarnation()
     }
 
     /// Sends a join request, and a barrier request if the replica still needs a barrier. The order depends on the kind of node:
@@ -257,7 +255,7 @@ impl Group {
         }
         // The leader refuses the change if the membership has changed after `expected_index`. A delayed request thus cannot remove a
         // node that has rejoined since.
-        let expected_index = if self.is_joining() {
+        let expected_index = if self.must_join() {
             // A joining replica may still store the membership of an earlier replica on this node, so it uses the index that the leader
             // has reported. Without a report it uses zero, and the leader refuses the change if the membership has ever changed.
             self.lifecycle.leader_reported_index().unwrap_or_default()

@@ -91,7 +91,7 @@ impl Group {
         }
         // A replica lacks the state while it joins, while it cannot apply entries, and after its disk was wiped. A wipe shows in the id
         // of the node's data directory (its incarnation), which then differs from the one that the group has recorded.
-        if self.is_joining() || self.cannot_apply() || self.group_has_other_incarnation() {
+        if self.must_join() || self.cannot_apply() || self.group_has_other_incarnation() {
             return Err(RecoveryRefusal::NoState);
         }
         // `next` is the configuration that results from a change in the log that is not applied yet.

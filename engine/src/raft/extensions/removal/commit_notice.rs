@@ -49,7 +49,7 @@ impl Group {
         // Two kinds of replica adopt nothing:
         // - A joining replica, which accepts no entries before its first snapshot.
         // - A candidate in an operator's recovery from a loss of quorum. The `become_follower` below would end that recovery.
-        let may_adopt = !self.is_joining() && !self.is_recovery_candidate();
+        let may_adopt = !self.must_join() && !self.is_recovery_candidate();
         // A leader's commit index arrives with its appends and heartbeats instead.
         let is_from_non_leading_voter = self.configuration.votes(from) && !summary.leads;
         let has_same_entry = || self.log.term(index) == Some(term);

@@ -38,7 +38,7 @@ impl Group {
             .lifecycle
             .removal_notices()
             .filter(|notices| notices.has_senders());
-        !self.is_joining() && !self.is_quarantined() && removal_notices.is_some_and(spans_recovery)
+        !self.must_join() && !self.is_quarantined() && removal_notices.is_some_and(spans_recovery)
     }
 
     /// Whether the quorum that continues without this replica may lack some of its data. The node then writes that data to a backup

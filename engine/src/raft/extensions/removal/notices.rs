@@ -12,8 +12,7 @@
 //! - A **joining** replica is new to the group, and has no log yet.
 //! - A **wiped** replica has lost its disk. A node's **incarnation** is the random id of its data directory, so the group still lists
 //!   this node with the incarnation of the lost disk (`has_other_incarnation`).
-//! - A **quarantined** replica may have lost votes or entries. It asks for its own removal, in order to join again. `is_joining` is true
-//!   for it too.
+//! - A **quarantined** replica may have lost votes or entries. It asks for its own removal, in order to join again.
 
 use std::collections::BTreeMap;
 
@@ -101,14 +100,14 @@ impl Group {
         // This report may be the first to tell a joining replica that the group still lists its node with an earlier incarnation. Such
         // a report is exempt from the next two checks.
         let reveals_old_incarnation =
-            reports_other_incarnation && self.is_joining() && !self.group_has_other_incarnation();
+            reports_other_incarnation && self.must_join() && !self.group_has_other_incarnation();
         // Check 1: A replica that waits to be added ignores the report, because it expects to be missing from the membership.
         let awaits_addition =
             self.is_join_pending() && !self.is_quarantined() && !reveals_old_incarnation;
         // Check 2: A joining replica ignores a sender that may not know of its addition yet. That is a sender that has not applied the
         // log up to `leader_index`, the highest index that a leader has reported to this replica.
         let leader_index = self.lifecycle.leader_reported_index();
-        let sender_is_behind = self.is_joining()
+        let sender_is_behind = self.must_join()
             && !reveals_old_incarnation
             && leader_index.is_some_and(|index| applied < index);
         // A quarantined replica may have forgotten that it was removed and added again. `notice_may_predate_rejoin` keeps it from
