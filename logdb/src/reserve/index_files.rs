@@ -3,6 +3,8 @@
 //! A *segment* is one file of the log, and a *batch* is one write to it. An *index file* summarizes the batches of a segment, so
 //! that recovery need not read that segment. `Reserve` has the queue, and its background thread writes the files.
 
+use parking_lot::MutexGuard;
+
 use super::Reserve;
 use crate::format::Generation;
 use crate::index_file::{Ending, IndexFile};
@@ -67,6 +69,8 @@ impl Reserve {
                     tracing::warn!(%segment, %error, "no outline of a log segment: the next start reads it");
                 }
             }
+            // After a plain unlock, this loop would take the lock again before a waiting thread has woken.
+            MutexGuard::unlock_fair(pool);
         }
     }
 }

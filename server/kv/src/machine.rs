@@ -43,7 +43,7 @@ use multiraft_proto::etcdserverpb::{
 use multiraft_proto::kv_command::HistoryCheck;
 use names::Names;
 use options::Ports;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockWriteGuard};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 pub use read_only_txn::ReadConsistency as Consultation;
 use replace::ReplaceLocks;
@@ -394,6 +394,8 @@ impl Inner {
         let result = work(group);
         // The slot keeps copies of a few facts about the group, which other threads read without the lock of `memory`.
         slot.refresh_copies(&memory);
+        // Background work calls this in a loop. After a plain unlock, it would take the lock again before a waiting request has woken.
+        RwLockWriteGuard::unlock_fair(memory);
         Some(result)
     }
 }
