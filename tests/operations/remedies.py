@@ -301,6 +301,22 @@ def conflict_given_up(cluster):
     leave_conflicts(cluster)
 
 
+@row()
+def blocked_refill_outlasts_a_restart(cluster):
+    def is_dropped():
+        return cluster.ask("cluster", "plan").count("a further voter") >= len(TENANTS)
+
+    cluster.ask("node", "maintain", cluster.three.id)
+    cause_conflict(cluster)
+    leave_conflicts(cluster)
+    until("the tenants have dropped the voter", is_dropped)
+    cluster.three.kill()
+    cluster.three.start()
+    until("the node has started", lambda: cluster.readiness(cluster.three).startswith(("REFILLING", "ok")))
+    assert cluster.readiness(cluster.three).startswith("REFILLING")
+    cluster.ask("node", "activate", cluster.three.id)
+
+
 @row("A pinned group needs `group manage`", "other-obstacles")
 def conflict_of_a_pinned_group(cluster):
     cluster.ask("group", "pin", "orders")

@@ -172,7 +172,7 @@ pub enum Obstacle {
     #[error("another voter of the group is down")]
     VoterDown,
     /// No node can take the replica.
-    #[error("no other active node is up and has room: add a node")]
+    #[error("no other active node is up and has room: add a node, or end a maintenance")]
     NoNode,
     /// A node that the operator has chosen cannot take the replica.
     #[error(

@@ -231,6 +231,7 @@ impl Health {
                 Input::TestPassed(group) => self.followers.on_passed(now, group),
                 Input::TestFailed(group) => self.followers.on_failed(now, group),
                 Input::Listed(groups) => self.followers.on_listed(&groups),
+                Input::LostEarlier(groups) => self.lost_replicas.resume(now, groups),
                 Input::Visited(scope, groups) => {
                     self.progress.on_visit(now, &groups);
                     all_led_groups = (scope == Scope::All).then_some(groups);

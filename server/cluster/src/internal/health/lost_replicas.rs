@@ -35,6 +35,12 @@ impl LostReplicas {
         self.lost.is_empty()
     }
 
+    /// Tracks the replicas that were lost before a restart. Their groups may have removed this node, so they are no longer missing.
+    pub fn resume(&mut self, now: Duration, groups: Vec<GroupId>) {
+        self.lost
+            .extend(groups.into_iter().map(|group| (group, now)));
+    }
+
     /// Sets [`Verdicts::lost_replicas`], and returns the first of their groups that has a leader.
     ///
     /// A record follows an operator's removal of a member with a short delay, so a ready node waits before it counts a replica as lost.

@@ -100,6 +100,8 @@ pub enum Input {
     Listed(Vec<GroupId>),
     /// The replication progress of the groups that this node leads. `Scope` says which were read: all groups, or only lagging ones.
     Visited(Scope, Vec<LedGroup>),
+    /// The groups of [`Verdicts::lost_replicas`](super::Verdicts::lost_replicas) before the node's restart.
+    LostEarlier(Vec<GroupId>),
 }
 
 /// The state of the disk, as the log and the store report it.

@@ -8,6 +8,7 @@
 pub(crate) mod attempts;
 pub(crate) mod driver;
 pub(crate) mod host;
+mod lost_file;
 mod observe;
 
 use std::sync::Arc;

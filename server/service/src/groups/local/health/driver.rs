@@ -4,6 +4,7 @@
 //! its own, and its outcome is an input to a later step.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use multiraft_engine::types::{GroupId, NodeId};
@@ -17,6 +18,7 @@ use tokio::time::{MissedTickBehavior, interval};
 use tonic_health::server::HealthReporter;
 
 use super::host::HostDriver;
+use super::lost_file::LostFile;
 use crate::groups::local::peers::inquire;
 use crate::groups::{Backend, NodeParts};
 use crate::spawning::SpawnBoxed;
@@ -30,6 +32,8 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     let mut tasks = JoinSet::new();
     let mut ticks = interval(STEP_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut lost_file, lost_earlier) = LostFile::open(Path::new(&node.about.data_dir));
+    monitor.inputs.lock().push(Input::LostEarlier(lost_earlier));
     // Request handlers also run steps, possibly before this loop. The flag tells the state machine that the loop has started.
     monitor.stepper.lock().has_driver = true;
     loop {
@@ -45,11 +49,12 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
             monitor.inputs.lock().push(outcome);
         }
         // This call runs one step of the state machine, which queues its actions in `monitor.stepper`.
-        node.evaluate_health();
+        let verdicts = node.evaluate_health();
+        lost_file.update(&verdicts.lost_replicas);
         // A nearly full disk keeps a reserve of space for deletions. A group may also use that reserve if its quorum depends on a voter
         // with a full disk. The step's results (`verdicts`) list those groups. The list is passed to the disk space accounting of the
         // Raft log and of the key-value store.
-        let groups_using_reserve = Arc::clone(&node.gate.backend().verdicts().needing_reserve);
+        let groups_using_reserve = Arc::clone(&verdicts.needing_reserve);
         for account in [node.log.account(), node.host.machine().account()] {
             account.set_dependent_groups(Arc::clone(&groups_using_reserve));
         }
