@@ -118,8 +118,16 @@ impl SnapshotMetrics {
         snapshots.register("saved", "Snapshots made here", self.saved.clone());
         snapshots.register("received", "Snapshots from peers", self.received.clone());
         let refused = self.refused.clone();
-        snapshots.register("refused", "Snapshots from peers not as announced", refused);
-        snapshots.register("damaged", "Files set aside", self.damaged.clone());
+        snapshots.register(
+            "refused",
+            "Snapshots from peers that differed from their offer",
+            refused,
+        );
+        snapshots.register(
+            "damaged",
+            "Damaged snapshot files that were set aside",
+            self.damaged.clone(),
+        );
     }
 }
 

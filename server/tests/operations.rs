@@ -252,7 +252,7 @@ fn etcd_members_of_ad395cf_are_upgraded_and_rolled_back() {
 
 #[test]
 #[ignore = "needs Python 3.15"]
-fn the_links_of_the_manual_resolve_and_its_settings_page_is_current() {
+fn the_links_of_the_manual_resolve_and_its_reference_pages_are_current() {
     passes("documents");
 }
 

@@ -51,13 +51,13 @@ ENUMERATED_LABELS = {"origin", "health", "wish", "reason"}
 RARE = [
     ("connection_failures", "counter", "Lost connections"),
     ("dropped_messages", "counter", "Messages dropped"),
-    ("oversized_messages", "counter", "Messages no frame carries"),
+    ("oversized_messages", "counter", "Messages dropped because they exceed a frame"),
     ("snapshot_aborted_sends", "counter", "Sends given up"),
     ("snapshot_completed_sends", "counter", "Snapshots sent"),
     ("snapshot_open_sends", "gauge", "Sends waiting or under way"),
     ("snapshot_postponed_sends", "counter", "Sends put off"),
     ("snapshot_received", "counter", "Snapshots received"),
-    ("snapshot_received_bytes", "counter", "Bytes received"),
+    ("snapshot_received_bytes", "counter", "Bytes of snapshot files received"),
     ("snapshot_resent_chunks", "counter", "Chunks sent again"),
     ("snapshot_sent_bytes", "counter", "Bytes of files sent"),
 ]

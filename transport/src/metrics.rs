@@ -67,7 +67,11 @@ impl SnapshotMetrics {
         let registry = registry.sub_registry_with_prefix("snapshot");
         let counters = [
             ("sent_bytes", "Bytes of files sent", &self.bytes_sent),
-            ("received_bytes", "Bytes received", &self.bytes_received),
+            (
+                "received_bytes",
+                "Bytes of snapshot files received",
+                &self.bytes_received,
+            ),
             ("completed_sends", "Snapshots sent", &self.sends_completed),
             ("aborted_sends", "Sends given up", &self.sends_aborted),
             ("postponed_sends", "Sends put off", &self.sends_postponed),
@@ -107,15 +111,23 @@ impl Metrics {
     pub fn register(&self, registry: &mut Registry) {
         let registry = registry.sub_registry_with_prefix("transport");
         registry.register("connected", "1 while connected", self.connected.clone());
-        registry.register("queue_bytes", "Bytes that wait", self.queue_bytes.clone());
+        registry.register(
+            "queue_bytes",
+            "Bytes queued for the peer",
+            self.queue_bytes.clone(),
+        );
         registry.register("dropped_messages", "Messages dropped", self.dropped.clone());
         let oversized = self.oversized.clone();
-        registry.register("oversized_messages", "Messages no frame carries", oversized);
+        registry.register(
+            "oversized_messages",
+            "Messages dropped because they exceed a frame",
+            oversized,
+        );
         registry.register("frames_sent", "Frames sent", self.frames_sent.clone());
         registry.register("sent_bytes", "Bytes sent", self.bytes_sent.clone());
         registry.register(
             "received_bytes",
-            "Bytes received",
+            "Bytes of snapshot files received",
             self.bytes_received.clone(),
         );
         registry.register(

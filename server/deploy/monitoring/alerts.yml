@@ -7,7 +7,7 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "The node does not answer."
+          summary: "The node does not respond."
           runbook: docs/operations/recovery.md#a-node-is-lost
       - alert: MultiraftNoNodes
         expr: absent(up{job="multiraft"})

@@ -79,7 +79,7 @@ pub(crate) enum ClusterSubcommand {
     ///
     /// The output is one screen of `top`.
     Status {
-        /// Exit with 1 if any group cannot accept writes.
+        /// Exit with 1 if a group cannot accept writes, or a node has lost a replica.
         ///
         /// Such a group has no leader, is at its quota, or has no disk space. The directory counts as a group.
         #[arg(long)]

@@ -209,7 +209,7 @@ impl Metrics {
             &|summary| summary.leader.is_none().into(),
         );
         // A resting group is quiesced: it is idle, and has stopped its heartbeats.
-        register_sum("groups_resting", "Groups without work", &|summary| {
+        register_sum("groups_resting", "Quiesced groups", &|summary| {
             summary.is_resting.into()
         });
         register_sum(
@@ -286,7 +286,11 @@ impl Metrics {
         build
             .get_or_create(&[("version", env!("CARGO_PKG_VERSION"))])
             .set(1);
-        registry.register("build_info", "The program", build);
+        registry.register(
+            "build_info",
+            "1, with the program's version as a label",
+            build,
+        );
         let disk = self.node.evaluate_health().disk;
         registry.register(
             "disk_full",
@@ -330,7 +334,7 @@ impl Metrics {
             ),
             (
                 "store_index_bytes",
-                "Estimated memory of those indexes",
+                "Estimated memory of the loaded indexes",
                 usage.index_bytes as u64,
             ),
             (
@@ -357,7 +361,11 @@ impl Metrics {
                 "Free bytes of the data directory's file system",
                 gauge(free_bytes),
             );
-            registry.register("disk_bytes", "All bytes of that file system", gauge(bytes));
+            registry.register(
+                "disk_bytes",
+                "Size of the data directory's file system",
+                gauge(bytes),
+            );
         }
         let names = [
             "api_certificate_expiry_seconds",
@@ -367,7 +375,7 @@ impl Metrics {
             if let Some(expiry) = expiry {
                 registry.register(
                     name,
-                    "When the certificate in use expires, since 1970",
+                    "The certificate's expiry, in seconds since 1970",
                     ConstGauge::new(expiry),
                 );
             }

@@ -133,7 +133,7 @@ pub(super) fn registry(
         ),
         (
             "mvcc_db_total_size_in_use_in_bytes",
-            "The same: compacted history counts in neither",
+            "The group's size, without its compacted history",
             bytes,
         ),
     ] {
@@ -202,7 +202,7 @@ fn register_identity(registry: &mut Registry, node: &NodeParts, replica: &GroupS
         ),
         (
             "cluster_version",
-            "The same without its patch number",
+            "The version of etcd's API, without its patch number",
             CLUSTER_VERSION.to_owned(),
         ),
         ("server_id", "This member's id", hex(own_id)),
@@ -266,13 +266,13 @@ fn register_peers(
     );
     register_counter(
         "network_peer_received_bytes",
-        "Bytes of its messages from a peer",
+        "Bytes of the group's messages from a peer",
         "From",
         |peer| peer.received_bytes,
     );
     register_counter(
         "network_peer_sent_failures",
-        "Its messages that found no connection",
+        "The group's messages that found no connection",
         "To",
         |peer| peer.unsent,
     );
