@@ -37,7 +37,7 @@ pub enum StartError {
     Everywhere(String),
     /// Other machines can reach the address, but the node has neither certificates nor [`Builder::trust_network`].
     #[error(
-        "other machines reach a node at {0}, and nobody would ask them who they are: give it certificates \
+        "other machines reach a node at {0}, which would not authenticate them: give it certificates \
          (Builder::authenticate), or trust the network (Builder::trust_network)"
     )]
     Exposed(SocketAddr),

@@ -23,12 +23,12 @@ impl Group {
                 "only committed entries are compacted",
             ),
             (
-                // `applied_conf_index` is the index of the last applied configuration change, which the message calls "followed". It may
-                // exceed the commit index only on a replica whose membership is newer than its log. That happens in two cases:
+                // `applied_conf_index` is the index of the last applied configuration change. It may exceed the commit index
+                // only on a replica whose membership is newer than its log. That happens in two cases:
                 // - The replica is *joining*: it awaits its first snapshot.
                 // - The replica is *quarantined*: its disk may have lost records.
                 self.applied_conf_index <= log.commit().max(self.membership.index),
-                "no change counts as followed before it is committed",
+                "a configuration change is applied only after it is committed",
             ),
             (
                 // A quarantined replica may have lost the record of its latest term.
@@ -67,11 +67,9 @@ impl Group {
                 "a leader's log ends in its term",
             ),
             (
-                // A member is *counted* unless it is joining, or the group has recorded another id (incarnation) for its node's data
-                // directory. The id changes when a disk is wiped.
                 !is_candidate_or_leader
                     || (!self.must_join() && self.report_of_other_incarnation().is_none()),
-                "only a counted member campaigns",
+                "a replica that must join, or whose disk was replaced, never campaigns",
             ),
             (
                 // `progress` yields a leader's replication state for each peer, and nothing in other roles.

@@ -111,12 +111,12 @@ impl Group {
         {
             return;
         }
-        // A replica that is starting a quorum recovery handles some messages itself during its pre-vote.
+        // The pre-vote of a quorum recovery uses a much higher term, so its responses are handled before the check of terms.
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
         // The candidate of a quorum recovery is refused if it may lack a committed entry of this replica.
-        if self.is_doubtful_recovery(sender, &rpc) {
+        if self.is_recovery_from_stale_log(sender, &rpc) {
             return self.refuse_recovery(sender, &rpc);
         }
         if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {
@@ -159,11 +159,12 @@ impl Group {
                 self.on_forwarded_conf_change(from, request, *change);
             }
             Rpc::TransferLeadership { to } => self.on_transfer(to),
-            // A `LeadershipRequest` is encoded like a `LeadershipOffer`, and a `MembershipRequest` like a `WakeUp`. Each pair therefore
-            // shares a handler.
+            // A voter asks to become the leader, or the leader offers that. Both messages have the same encoding.
             Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
+            // A peer asks whether it is still a member, or wakes this quiesced replica. Both messages have the same encoding.
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
-            // A `report` has the sender's membership. Its optional `history` summarises the sender's log, including the commit index.
+            // These messages report the sender's configuration, and may summarise its log. This replica can learn from them that it
+            // has been removed, or that more entries are committed.
             Rpc::RemovalNotice(report)
             | Rpc::CommitNotice(report)
             | Rpc::HistoryResponse(report) => {
@@ -175,7 +176,7 @@ impl Group {
                     term,
                     &report.membership,
                     report.applied,
-                    // The sender's log is assumed to be incomplete. Only the comparison in `check_history` can prove otherwise.
+                    // The sender may lack entries that this replica has committed. Only `check_history` can prove otherwise.
                     PeerLog::MayLackCommittedEntries,
                 );
             }

@@ -31,7 +31,7 @@ pub(super) struct ElectionTimer {
     pub is_leader_down: bool,
     /// Whether this replica campaigns at once in a new group. That holds for the group's preferred leader, until it has led.
     pub campaigns_first: bool,
-    /// Whether this replica has stepped down without a leadership transfer, and its caller has not asked about that yet.
+    /// Set when this replica steps down without a leadership transfer. `take_unplanned_step_down` reads and clears it.
     pub has_unplanned_step_down: bool,
 }
 
@@ -86,8 +86,8 @@ impl Group {
             self.campaign();
         }
         // A campaign clears the leader. A replica that has not started one must forget its leader too, for two reasons:
-        // - If `campaign` has declined to start, `elapsed` is still reset, as after a message from the leader. The replica would regard
-        //   that leader as alive, and refuse to vote for other candidates.
+        // - `elapsed` has been reset even without a campaign. That looks like recent contact with the leader, so the replica would
+        //   refuse to vote for other candidates.
         // - An operator cannot recover a lost quorum on a replica that still names a leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);
@@ -128,8 +128,8 @@ impl Group {
     /// Handles the transport's report that a peer's node is down.
     ///
     /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
-    /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6). With read leases, a follower keeps its
-    /// timeout, because the leader's lease relies on it.
+    /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6). Without pre-vote, a wrong report costs
+    /// an election. With read leases, a follower keeps its timeout, because the leader's lease relies on it.
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
         // A pending comparison of this log with that peer's log cannot complete now.
         self.discard_history_checks(node);
@@ -158,9 +158,8 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The failed node's groups should spread over the remaining voters, so the group id rotates the order. The id is first divided
-        // by the number of possible leaders, because each of them leads every n-th group. For example, one of three voters has led the
-        // groups 3, 6 and 9. Their rotations are 1, 2 and 3, so the two other voters campaign first in turn.
+        // The failed node's groups should spread over the other voters. With three possible leaders, the ids of its groups are three
+        // apart: 3, 6 and 9. The division makes them consecutive, so they choose the first candidate round-robin.
         let possible_leaders = candidates.len() + 1; // including the leader that is down
         let rotation = self.id.0 as usize / possible_leaders;
         let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);
@@ -179,8 +178,8 @@ impl Group {
     /// - Asking the group to record the id of this node's data directory (its incarnation).
     /// - Announcing the version of commands that this node supports.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
-        // A follower is fully awake only when it has also forgotten the leader that has quiesced it (`quiescence.leader`). That happens
-        // at the leader's next message, or when the election timer restarts.
+        // A follower that has woken needs each tick while it still watches for its leader's silence (`quiescence.leader`). That ends
+        // with the leader's next message, or when the election timer restarts.
         let is_awake = self.quiescence.remaining_ticks == 0 && self.quiescence.leader.is_none();
         let has_recent_leader = self.leader.is_some() && self.election.leaderless_ticks < ticks;
         let would_time_out = self.election.elapsed.saturating_add(ticks) >= self.election.timeout;

@@ -140,7 +140,7 @@ impl Failures {
 impl<P, R> Replica<P, R> {
     /// Returns the failure that keeps this replica from serving, if any.
     pub(super) fn failure(&self) -> Option<&Failure> {
-        // `transitions` holds rarely needed state, and is allocated only while that state is in use.
+        // `transitions` is allocated only during a repair, a change of members or a move.
         self.transitions.as_ref()?.failures.current.as_ref()
     }
 
@@ -216,7 +216,7 @@ impl<P, R> Replica<P, R> {
             Remedy::Wait => Input::Halt,
         };
         let next_step = match remedy {
-            Remedy::OwnSnapshot => "it begins again with its own snapshot, or a peer's",
+            Remedy::OwnSnapshot => "it restores its own snapshot, or a peer's if none is usable",
             Remedy::PeerSnapshot => "a peer sends its state",
             Remedy::Wait if may_be_transient => "it tries again later; other groups go on",
             Remedy::Wait => "it waits for another version of this node; other groups go on",
@@ -311,7 +311,7 @@ impl<P, R> Replica<P, R> {
         let group = self.group;
         let is_entry_unapplied = self.awaits_state();
         if is_entry_unapplied {
-            tracing::error!(%group, %index, "an entry that is not applied cannot be read: its own snapshot or a peer's replaces the state");
+            tracing::error!(%group, %index, "an entry that is not applied cannot be read: the replica restores its state from a snapshot");
             let is_covered_by_own_snapshot = self.snapshots.index() >= index;
             if self.raft.log().needs_snapshot() && is_covered_by_own_snapshot {
                 self.step(turn, Input::StateLost(self.snapshot_to_replay_from()));

@@ -28,7 +28,8 @@ const STEP_PREFETCH_DISTANCE: usize = 16;
 
 /// An input for one replica. `P` is the client that waits for a proposal, and `R` the client that waits for a read.
 pub(super) enum Step<P, R> {
-    /// No input. The replica is visited only to receive its [postponed inputs](super::postponed), and to collect its effects.
+    /// No input. The replica is visited only to collect its effects, and to receive the acknowledgements and reports of applied
+    /// entries that were [postponed](super::postponed) until a visit.
     Visit,
     Tick,
     Propose(Bytes, P),
@@ -136,7 +137,7 @@ impl<P, R> Shard<P, R> {
         // - `groups_to_look_up` yields the groups whose slots in `self.groups`, the table of replicas, are prefetched.
         // - `ranges_done` is the current position in `queue.ranges`, from which later steps are found.
         let mut later_groups = ranges_by_group.clone();
-        // The first three groups are skipped, because the first iteration looks them up anyway.
+        // `self.groups.prefetch` below looks three groups ahead, so the batched lookups start after those.
         let mut groups_to_look_up = ranges_by_group
             .clone()
             .skip(3)

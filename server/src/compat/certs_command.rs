@@ -1,7 +1,7 @@
 //! Keeps the argument types of `multiraft certs` that are part of the released API, and converts them to the current types.
 //!
-//! The only difference is that the released types lack `--seat`. A seat is a machine's fixed number, under which each new disk gets
-//! a new node id. The certificate of a seat is valid for all those ids.
+//! The only difference is that the released types lack `--seat`. A machine gets a new node id with each new disk, but keeps its
+//! *seat* number: seat 3 has the ids 3, 10003, 20003 and so on. The certificate of a seat is valid for all those ids.
 
 use std::path::PathBuf;
 

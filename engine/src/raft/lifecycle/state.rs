@@ -55,13 +55,11 @@ struct AwaitingMembership {
     /// - A quarantined replica accepts a removal notice only if the sender has applied up to the barrier. Any other notice may report
     ///   an earlier removal, after which this node has rejoined.
     barrier: Barrier,
-    /// The highest log index that a leader has reported to this joining replica: the commit index in an append, or the index assigned
-    /// to a proposal that this replica has forwarded. It is `None` until a leader has sent a message, and zero after heartbeats alone.
+    /// A substitute for the index of the change that added this joining replica, which the replica does not know. It is the highest
+    /// index that a leader has reported: a commit index, or the index of a forwarded proposal. `None` means that no leader has sent a
+    /// message, and zero that only heartbeats have arrived.
     ///
-    /// Once the value is set, the group may count the replica as a member, so the node must not simply delete the replica.
-    ///
-    /// The value also stands in for the index of the configuration change that added the replica, which the replica does not know:
-    ///
+    /// - Once the value is set, the group may count the replica as a member, so the node must not simply delete the replica.
     /// - The replica ignores a removal notice from a peer whose applied index is lower. That peer may not know of the addition.
     /// - The replica's request to leave carries the value. The leader refuses the request if the membership has changed at a later
     ///   index, so a delayed request cannot remove a node that has rejoined.

@@ -71,7 +71,7 @@ pub struct Restore {
     existing_groups: Vec<GroupRecord>,
     /// The newest records of each cluster that may have purged a tenant after the restore point. These clusters are the source
     /// itself, and the other clusters in the bucket that were active after the source had stopped.
-    later_clusters: Vec<Arc<Tenants>>,
+    source_and_successors: Vec<Arc<Tenants>>,
     /// Limits the number of groups whose snapshot is in a temporary file at the same time.
     transfers: Semaphore,
 }
@@ -83,8 +83,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
     let (target_directory_id, at) = (directory_id(&directory), request.at);
     // The target may already write its own backup to this bucket. Without `--directory`, the source is the bucket's only other cluster.
     let source = Source::open(WHAT, location, Fallback::OtherThan(target_directory_id)).await?;
-    // `live_at` returns the groups that served a tenant at the time `at`. It returns `None` if `at` is before all `copies`, which are
-    // the backed-up versions of the records, the oldest first.
+    // The restore needs the groups that served a tenant at the time `at`. It fails if the backup has no records that old.
     let wanted = source
         .work(move |tenants| tenants.live_at(at))
         .await?
@@ -95,7 +94,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
             ))
         })?;
     let groups_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;
-    // Both warnings are about groups that have data in the backup, but that will not be restored.
+    // Two kinds of groups have data in the backup, but are not restored: those without a record, and those that a rollback has dropped.
     source.warn_of_unrecorded(&groups_in_bucket);
     source.warn_of_dropped(&groups_in_bucket, &wanted);
     if let Some(clock_warning) =
@@ -103,11 +102,11 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
     {
         source.warn(&format!("the list of tenants: {clock_warning}"));
     }
-    let mut later_clusters = vec![Arc::clone(&source.tenants)];
+    let mut source_and_successors = vec![Arc::clone(&source.tenants)];
     for other in source.work(Tenants::others).await? {
         warn_of_unrestored_tenants(&source, &other);
         if other.has_outlived(&source.tenants) {
-            later_clusters.push(other.into());
+            source_and_successors.push(other.into());
         }
     }
     let existing_groups = all_groups(&directory).await?;
@@ -121,7 +120,7 @@ pub async fn prepare(request: Request, location: Location) -> Result<Restore, Er
         wanted,
         target_directory_id,
         existing_groups,
-        later_clusters,
+        source_and_successors,
         transfers: Semaphore::new(MAX_CONCURRENT_GROUPS),
     })
 }
@@ -174,7 +173,11 @@ impl Restore {
             None => {}
         }
         // A purge alone does not prevent a restore. The tenant is skipped only if the cluster that purged it has erased its backups too.
-        for other in self.later_clusters.iter().filter(|it| it.is_purged(tenant)) {
+        for other in self
+            .source_and_successors
+            .iter()
+            .filter(|it| it.is_purged(tenant))
+        {
             let other = Arc::clone(other);
             if !source.work(move |_| other.has_objects(tenant)).await? {
                 return Ok(Outcome::Erased);
@@ -209,8 +212,8 @@ impl Restore {
         record.name.clone_from(&group.name);
         record.policy.get_or_insert_default().port = port(group);
         let tenant = |group| tenant_of(group, source.directory());
-        // `others` has the other live tenants in the newest records. It is empty for a restore of the newest state, because a name or a
-        // port can change its owner only after an earlier restore point.
+        // `others` has the other live tenants in the newest records. Only a restore to an earlier time can conflict with them,
+        // because one of them may have taken the name or the port since.
         let others = source.tenants.groups().filter(|it| is_live(it));
         let others = others.filter(|it| self.request.at.is_some() && tenant(it) != tenant(group));
         for other in others {

@@ -49,7 +49,7 @@ pub enum Ending {
     /// The stream's last revision is the point. Its settings may still be newer than the point, because a change of settings creates
     /// no revision. They replace the earlier settings, except that a stream which disables authentication is treated like `After`.
     AtRevision,
-    /// The stream ends after the point.
+    /// The stream ends after the point. The earlier settings stay and its leases are added, unless it enables authentication.
     After,
 }
 

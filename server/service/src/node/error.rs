@@ -36,14 +36,14 @@ pub enum NodeError {
     #[error(transparent)]
     Engine(#[from] multiraft_engine::error::StartError),
     #[error(
-        "at {address} other machines reach the Raft port, and nobody would ask them who they are: give certificates with \
+        "at {address} other machines reach the Raft port, which would not authenticate them: give certificates with \
          --peer-cert-file, --peer-key-file and --peer-trusted-ca-file (`multiraft certs` makes them), or say --insecure-peers \
          with a --cluster-secret-file on a network that you trust"
     )]
     // The Raft port would accept unauthenticated peers from other machines.
     Exposed { address: SocketAddr },
     #[error(
-        "at {address} other machines reach the API, and each client would be an operator: ask for certificates with \
+        "at {address} other machines reach the API, which would give each client an operator's rights: require certificates with \
          --cert-file, --key-file and --trusted-ca-file (`multiraft certs` makes them), or say --insecure-clients on a network \
          that you trust"
     )]

@@ -46,7 +46,7 @@ impl Group {
     /// The doubt arises if the candidate's last term lies strictly between this replica's last term and its current term. In the example
     /// above, A's last term (2) lies between B's last term (1) and B's current term (3). A's log comes from the leader of term 2, which
     /// may have lacked entries that were committed later. A leader of term 3 or later had all of B's committed entries (Raft §5.4.3).
-    pub(in crate::raft) fn is_doubtful_recovery(&self, sender: Sender, rpc: &Rpc) -> bool {
+    pub(in crate::raft) fn is_recovery_from_stale_log(&self, sender: Sender, rpc: &Rpc) -> bool {
         let Some(request) = recovery_request(sender, rpc) else {
             return false;
         };
@@ -57,7 +57,7 @@ impl Group {
         ends_in_skipped_term && self.log.commit() > Index::ZERO && !is_history_checked && !has_voted
     }
 
-    /// Handles a message for which `is_doubtful_recovery` is true: sends a refusal for a pre-vote, and ignores a vote request.
+    /// Handles a message for which `is_recovery_from_stale_log` is true: sends a refusal for a pre-vote, and ignores a vote request.
     ///
     /// If this replica stayed silent, the candidate would report it as unreachable. The operator would then repeat the recovery without
     /// the survivor that has the committed entries.

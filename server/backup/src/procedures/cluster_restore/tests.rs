@@ -28,7 +28,7 @@ async fn restore(clusters: &Clusters, at: Option<Time>) -> Restore {
         wanted: Vec::new(),
         target_directory_id: 3,
         existing_groups: Vec::new(),
-        later_clusters: Vec::new(),
+        source_and_successors: Vec::new(),
         transfers: Semaphore::new(MAX_CONCURRENT_GROUPS),
     }
 }
@@ -99,7 +99,7 @@ fn a_tenant_is_read_unless_it_is_present_or_erased() {
                 .zip(present)
                 .map(|(id, it)| group(id, 7, *it))
                 .collect(),
-            later_clusters: vec![clusters.tenants(2).into()],
+            source_and_successors: vec![clusters.tenants(2).into()],
             ..runtime.block_on(restore(&clusters, None))
         };
         let running = restore.run().collect::<Vec<_>>();
