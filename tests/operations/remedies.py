@@ -340,6 +340,25 @@ def create_alone(node, group):
     node.ask("group", "create", group, f"--member={node.id}=127.0.0.1:{node.port + 1}")
 
 
+@row()
+def group_created_at_two_of_its_nodes(cluster):
+    members = [f"--member={node.id}=127.0.0.1:{node.port + 1}" for node in cluster.nodes]
+    for node in (cluster.one, cluster.two):
+        node.ask("group", "create", "77", *members)
+    cluster.advice("A pinned group needs `group manage`")
+    assert cluster.readiness(cluster.three).startswith("ok")
+    cluster.three.ask("group", "create", "77", *members)
+
+
+@row("A paused planner needs `cluster resume`")
+def conflict_beside_a_paused_planner(cluster):
+    cluster.ask("cluster", "pause")
+    cause_conflict(cluster)
+    leave_conflicts(cluster)
+    cluster.advice("A paused planner needs `cluster resume`")
+    cluster.ask("cluster", "resume")
+
+
 @row("Compare the replicas", "Delete each replica of the wrong side", has_directory=False)
 def group_created_twice(cluster):
     for node in (cluster.one, cluster.three):

@@ -9,6 +9,9 @@
 //!
 //! A group without a leader does not keep the node unready. It cannot add a voter, and the stop of another node costs it nothing.
 //! One such group could otherwise take all its nodes out of their load balancer.
+//!
+//! A replica that an operator has never started does not keep the node unready either, although it is reported. Nothing would replace it,
+//! so a controller that fails during three creations could take three nodes out of service for good.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -41,7 +44,7 @@ impl LostReplicas {
             .extend(groups.into_iter().map(|group| (group, now)));
     }
 
-    /// Sets [`Verdicts::lost_replicas`], and returns the first of their groups that has a leader.
+    /// Sets [`Verdicts::lost_replicas`], and returns the first of their groups that keeps the node unready.
     ///
     /// A record follows an operator's removal of a member with a short delay, so a ready node waits before it counts a replica as lost.
     /// A node that is not ready counts it at once, so that it is not ready for a moment between two reasons.
@@ -79,8 +82,11 @@ impl LostReplicas {
             !is_refilled
         });
         verdicts.lost_replicas = self.lost.keys().copied().collect();
-        let mut lost = self.lost.iter();
-        let working = lost.find(|(_, led_at)| now < **led_at + LEADERLESS_GRACE_TIME);
-        working.map(|(group, _)| *group)
+        let lost = self.lost.iter();
+        let working = lost.filter(|(_, led_at)| now < **led_at + LEADERLESS_GRACE_TIME);
+        working.map(|(group, _)| *group).find(|group| {
+            let recorded = observed.lookups.recorded_voters(*group);
+            recorded.is_some_and(|recorded| !recorded.may_be_unstarted)
+        })
     }
 }

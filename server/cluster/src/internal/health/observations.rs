@@ -78,6 +78,9 @@ pub struct RecordedVoters {
     pub voters: BTreeSet<NodeId>,
     /// Whether the group has as many voters as it should have.
     pub is_complete: bool,
+    /// Whether an operator chooses the group's members, and this node has no record of a former replica. The operator may not have
+    /// started the replica yet.
+    pub may_be_unstarted: bool,
 }
 
 /// The result of an action that an earlier step requested, or a notice from a peer.

@@ -260,7 +260,8 @@ impl fmt::Display for Unready {
             Self::LostReplica(group, count) => writeln!(
                 f,
                 "REFILLING: group {group} (1 of {count}) has lost its replica on this node: stop no other node\n\
-                 `multiraft cluster plan` shows the refill, or what blocks it. A pinned group needs `multiraft group manage`."
+                 `multiraft cluster plan` shows the refill, or what blocks it. A pinned group needs `multiraft group manage`. \
+                 A paused planner needs `multiraft cluster resume`."
             ),
             Self::Unhealed(unhealed) => f.write_str(&unhealed_text(unhealed)),
             Self::Withdrawn(withdrawal, group, count) => {

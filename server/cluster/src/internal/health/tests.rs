@@ -74,6 +74,7 @@ impl Lookups for Replicas {
         Some(RecordedVoters {
             voters,
             is_complete,
+            may_be_unstarted: false,
         })
     }
 

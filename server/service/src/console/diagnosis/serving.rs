@@ -54,7 +54,8 @@ pub(super) fn of_node(node: &Node, nodes: &[Node]) -> Vec<Problem> {
             ),
             "Those groups lack a voter until it is replaced, so stop no other node. Its data directory may be an old copy.",
             remedy(
-                "The plan shows the replacement of the replicas, or what blocks it. A pinned group needs `group manage`.",
+                "The plan shows the replacement of the replicas, or what blocks it. A pinned group needs `group manage`. \
+                 A paused planner needs `cluster resume`.",
                 command("cluster plan", nodes),
             ),
         );

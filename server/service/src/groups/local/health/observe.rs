@@ -99,6 +99,7 @@ impl Lookups for NodeParts {
         (!is_former_directory).then(|| RecordedVoters {
             voters: voters.collect(),
             is_complete: record.nodes.len() >= record.voters as usize,
+            may_be_unstarted: record.is_pinned && !self.events.has_left(group),
         })
     }
 
