@@ -1,6 +1,6 @@
 module multiraft/kubernetes
 
-go 1.27
+go 1.27.0
 
 require (
 	k8s.io/api v0.37.2

@@ -1,6 +1,6 @@
 module multiraft/proto/tests/etcd_api
 
-go 1.27
+go 1.27.0
 
 require (
 	go.etcd.io/etcd/api/v3 v3.6.17

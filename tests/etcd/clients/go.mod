@@ -1,6 +1,6 @@
 module multiraft/etcd_clients
 
-go 1.27
+go 1.27.0
 
 require (
 	github.com/golang/protobuf v1.5.4
