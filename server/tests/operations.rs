@@ -10,6 +10,8 @@ mod api_0_3_0;
 #[rustfmt::skip]
 mod api_0_4_0;
 #[rustfmt::skip]
+mod api_0_5_0;
+#[rustfmt::skip]
 mod api_a51012b;
 #[rustfmt::skip]
 mod api_e2537ba;

@@ -9,7 +9,7 @@
 //! Invariants:
 //! - The group's newest revision equals the etcd revision that [`Follower`] has last replayed. Any other revision in a response
 //!   means that another client writes to the group, and the replication stops.
-//! - No request takes effect twice, even if it is retried. A transaction from the module [`replay`] has no effect when it is repeated.
+//! - No request takes effect twice, even if it is retried. A transaction from the module `replay` has no effect when it is repeated.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -20,7 +20,7 @@ use crate::groups::events::feed::Lost;
 use crate::operations::lifecycle::{BootstrapMode, Lifecycle};
 
 /// The `Node` service of a running node.
-/// [`Lifecycle`] starts and stops the node's replicas.
+/// `Lifecycle` starts and stops the node's replicas.
 pub struct NodeService(pub(crate) Lifecycle);
 
 impl NodeService {

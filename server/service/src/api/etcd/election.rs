@@ -1,10 +1,10 @@
 //! `v3electionpb.Election`: etcd's leader election among clients, which is unrelated to Raft's elections.
 //!
-//! Each campaigning client adds a key to a [`WaitQueue`]. The first client in the queue leads until it resigns or its lease
+//! Each campaigning client adds a key to a `WaitQueue`. The first client in the queue leads until it resigns or its lease
 //! expires.
 //!
-//! A call can wait for a long time, and its group may be renamed or replaced meanwhile. A [`Binding`] remembers the name by which
-//! the client chose the group. [`Binding::guard`] ends the call if that name no longer refers to the group.
+//! A call can wait for a long time, and its group may be renamed or replaced meanwhile. A `Binding` remembers the name by which
+//! the client chose the group. `Binding::guard` ends the call if that name no longer refers to the group.
 
 use multiraft_proto::v3electionpb::election_server::Election;
 use multiraft_proto::v3electionpb::{

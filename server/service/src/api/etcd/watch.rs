@@ -5,10 +5,10 @@
 //!        ◀── events ───────────────────────┘ ◀── revision of the first match ──┘
 //! ```
 //! A session serves one gRPC stream, which can have many watchers. Each watcher has a key range and a start revision in the group's
-//! history. The group's [`dispatcher`] wakes a session when a key in one of its ranges changes. The session then reads the events
+//! history. The group's `dispatcher` wakes a session when a key in one of its ranges changes. The session then reads the events
 //! from the history, and sends them.
 //!
-//! - A slow client blocks only its own session ([`backlog`]). The client loses no events, because events stay in the history until
+//! - A slow client blocks only its own session (`backlog`). The client loses no events, because events stay in the history until
 //!   they are compacted.
 //! - Watchers that start at a past revision share one scan of the store for each group. The scan alternates between the watcher
 //!   that is least behind and the one that is most behind, so a client that has missed few events does not wait long.
