@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::{Shell, api};
 use crate::support::cli::until;
-use crate::support::{Cluster, wait};
+use crate::support::{Cluster, pages, wait};
 
 impl Shell<'_> {
     pub(super) async fn awaits(&self, line: &str, words: &str) {
@@ -75,7 +75,10 @@ async fn tenants_survive_restores_and_lost_quorums() {
     for node in &mut cluster.nodes[3..] {
         node.start();
     }
-    cluster.ready().await;
+    for node in &cluster.nodes[..4] {
+        pages::until_page(node, "/readyz", " 200 OK").await;
+    }
+    pages::until_page(&cluster.nodes[4], "/readyz", "RETIRED").await;
     shell.awaits_voters("orders", 3).await;
     for node in &cluster.nodes {
         shell

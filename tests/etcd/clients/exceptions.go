@@ -141,7 +141,7 @@ var exceptions = []exception{
 		"The gateway answers no CORS preflight, because it serves no web pages.",
 	},
 	{
-		`^POST /v3/`, `^HTTP 400 {"code":3,"message":"(proto:|invalid character|unexpected EOF).*`, badJSON + `.*`,
+		`^POST /v3/`, `^HTTP 400 {"code":3,"message":"(proto:|invalid character|unexpected EOF|exceeded max depth).*`, badJSON + `.*`,
 		"The text of a JSON error is the parser's own. The status and the code are equal.",
 	},
 	{

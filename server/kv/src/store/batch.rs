@@ -9,8 +9,6 @@
 
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree};
 
-use super::tree::VALUES;
-use super::{storage_error, sync_dir};
 use crate::digest::Sum;
 use crate::error::StoreError;
 use crate::keys::ObsoleteChange;
@@ -27,8 +25,6 @@ pub(crate) struct Batch<'a> {
     lsm: &'a AnyTree,
     /// The size of the changes that this batch deletes, in bytes.
     deleted_bytes: u64,
-    /// Whether any value is long enough that the library stores it in a *value file*, apart from the tree's sorted files.
-    has_long_rows: bool,
 }
 
 impl<'a> Batch<'a> {
@@ -38,7 +34,6 @@ impl<'a> Batch<'a> {
             rows,
             lsm,
             deleted_bytes: 0,
-            has_long_rows: false,
         })
     }
 
@@ -91,7 +86,6 @@ impl<'a> Batch<'a> {
 
     /// Writes a row of any kind, or deletes it if `value` is `None`.
     pub fn put_raw(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), StoreError> {
-        self.has_long_rows |= value.is_some_and(|value| value.len() >= MAX_INLINE_BYTES);
         let written = match value {
             Some(value) => self.rows.write(key, value),
             None => self.rows.write_tombstone(key),
@@ -121,11 +115,6 @@ impl<'a> Batch<'a> {
 
     /// Makes the rows durable and adds them to the tree, without updating the total of deleted bytes.
     pub(super) fn finish(self) -> Result<(), StoreError> {
-        if self.has_long_rows {
-            // The library syncs a value file, but not its directory.
-            let values = self.lsm.tree_config().path.join(VALUES);
-            sync_dir(&values).map_err(|error| storage_error(error).at(&values))?;
-        }
         with_tree_path(self.lsm, self.rows.finish())
     }
 }

@@ -15,8 +15,8 @@ use lsm_tree::{AbstractTree, AnyTree, Table};
 /// The syncs for a new manifest: the manifest, the tree's directory, the file `current` (which names the newest manifest) before and
 /// after its rename, and the directory again.
 const MANIFEST: u64 = 5;
-/// The syncs for a new table: the file and its directory.
-const TABLE: u64 = 2;
+/// The syncs for a new table or value file: the file and its directory.
+const FILE: u64 = 2;
 /// The syncs for creating a tree: two directories and the first manifest.
 pub(super) const CREATION: u64 = 2 + MANIFEST;
 /// The syncs for opening a tree: the directory of the value files.
@@ -47,8 +47,6 @@ impl CountedFiles {
         let manifests = self.manifest.saturating_sub(previous.manifest);
         let tables = self.tables.difference(&previous.tables).count() as u64;
         let value_files = self.value_files.difference(&previous.value_files).count() as u64;
-        // Each value file takes one sync, and their directory takes one more if there is any new file.
-        let value_directory = value_files.min(1);
-        manifests * MANIFEST + tables * TABLE + value_files + value_directory
+        manifests * MANIFEST + (tables + value_files) * FILE
     }
 }
