@@ -49,12 +49,12 @@ pub struct Node {
     pub flags: Vec<OsString>,
     /// Additions to its environment.
     pub environment: Vec<(&'static str, OsString)>,
-    /// The limit of its memory.
-    pub cgroup: Option<MemoryCgroup>,
     /// All that it stores.
     pub data_dir: PathBuf,
     /// Its process and its log.
     pub process: Process,
+    /// The limit of its memory. The field follows `process`, because only an empty cgroup can be removed.
+    pub cgroup: Option<MemoryCgroup>,
     /// Keeps a start back during a wipe.
     wiping: Mutex<()>,
 }
