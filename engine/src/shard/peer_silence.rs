@@ -29,12 +29,14 @@ struct Activity {
 pub(super) struct SilenceDetector {
     last_activity: BTreeMap<NodeId, Activity>,
     pub silent: Vec<NodeId>,
+    /// Whether the transport has ever reported a peer. A custom transport reports none.
+    has_pulses: bool,
 }
 
 impl SilenceDetector {
-    /// Whether any connected peer is not silent.
+    /// Whether any connected peer is not silent. Without pulses from the transport, the node assumes so.
     pub(super) fn hears_peers(&self) -> bool {
-        self.silent.len() < self.last_activity.len()
+        self.silent.len() < self.last_activity.len() || !self.has_pulses
     }
 }
 
@@ -52,7 +54,9 @@ impl<P, R> Shard<P, R> {
         let SilenceDetector {
             last_activity,
             silent,
+            has_pulses,
         } = &mut turn.silence;
+        *has_pulses |= !pulses.is_empty();
         // A peer whose count has changed is dropped here, and inserted again below with the current tick.
         last_activity.retain(|node, activity| pulses.get(node) == Some(&activity.reads));
         silent.clear();

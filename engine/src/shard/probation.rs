@@ -31,7 +31,7 @@ pub(super) struct Probation {
     count: u32,
     /// The ticks since the last deposition, pause or isolation.
     well_ticks: u64,
-    previous: Option<Observation>,
+    previous_tick: Option<Moment>,
 }
 
 impl Probation {
@@ -49,18 +49,16 @@ impl Probation {
         self.well_ticks = 0;
     }
 
-    /// Advances the probation by one tick. The end of a pause or of an isolation restarts it, even if the node has led no group.
+    /// Advances the probation by one tick. An isolation or a pause restarts it, even if the node has led no group.
     /// A pause is a gap of more than `election_ticks` between two ticks.
     pub(super) fn on_tick(&mut self, observed: Observation, first_ticks: u32, election_ticks: u32) {
-        let has_recovered = self.previous.replace(observed).is_some_and(|previous| {
-            let was_paused = observed.now > previous.now.after(election_ticks);
-            was_paused || (observed.hears_peers && !previous.hears_peers)
-        });
+        let previous_tick = self.previous_tick.replace(observed.now);
+        let was_paused = previous_tick.is_some_and(|it| observed.now > it.after(election_ticks));
         // After a probation, only a deposition counts. The node hears no peer while the only other node restarts, for example.
-        if has_recovered && self.is_active(first_ticks) {
+        if (was_paused || !observed.hears_peers) && self.is_active(first_ticks) {
             self.well_ticks = 0;
         }
-        self.well_ticks += 1;
+        self.well_ticks += u64::from(observed.hears_peers);
         if self.well_ticks >= u64::from(first_ticks) << MAX_DOUBLINGS {
             self.count = 0;
         }
@@ -126,7 +124,7 @@ mod tests {
         assert_eq!(node.wait(), 100);
         node.depose_in_many_groups();
         node.pass(150, true);
-        node.pass(30, false);
+        node.pass(300, false); // longer than the probation
         assert_eq!(node.wait(), 200);
     }
 }
