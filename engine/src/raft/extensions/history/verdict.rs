@@ -198,7 +198,11 @@ impl Group {
         let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
         let is_dropped =
             |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
-        for dropped in deferred.extract_if(.., is_dropped) {
+        let mut refused: Vec<_> = deferred.extract_if(.., is_dropped).collect();
+        refused.extend(deferred.extract_if(.., |message| {
+            self.is_recovery_beyond_summary(message.sender, &message.rpc, theirs.last_term())
+        }));
+        for dropped in refused {
             self.refuse_recovery(dropped.sender, &dropped.rpc); // Only the pre-vote of a quorum recovery gets a response.
         }
         if theirs.leads {

@@ -20,13 +20,14 @@
 //!
 //! B must therefore refuse A. The [history check](crate::raft::extensions::history) normally compares the two logs, and shows whether
 //! the candidate lacks a committed entry. That check needs the `incarnation` of both nodes: the id of a node's data directory, or 0 if
-//! the node has none. This file handles the case without that check, in which the survivor can judge only by the terms.
+//! the node has none. This file handles the cases in which the survivor can judge only by the terms: that check is impossible, or the
+//! candidate's summary does not reach the end of its log.
 
 use super::recovery_count;
 use crate::raft::Group;
 use crate::raft::message::VoteRequest;
 use crate::raft::rpc::{Rpc, Sender};
-use crate::types::Index;
+use crate::types::{Index, Term};
 
 /// Returns the request if the message asks for a pre-vote or a vote in a recovery.
 ///
@@ -41,23 +42,35 @@ fn recovery_request(sender: Sender, rpc: &Rpc) -> Option<VoteRequest> {
 }
 
 impl Group {
-    /// Whether this replica must refuse the candidate of a recovery, because that candidate may lack a committed entry.
+    /// Whether this replica must refuse the candidate of a recovery, whose history cannot be checked.
+    pub(in crate::raft) fn is_recovery_from_stale_log(&self, sender: Sender, rpc: &Rpc) -> bool {
+        let is_history_checked = self.incarnation != 0 && sender.incarnation != 0;
+        !is_history_checked && self.is_recovery_beyond_summary(sender, rpc, Term::ZERO)
+    }
+
+    /// Whether the candidate of a recovery may lack a committed entry, although the summary of its log up to `summarized_term` shows no
+    /// conflict. A summary ends before the log if it was delayed, or if the last entries are from a leader of an earlier release.
     ///
     /// The doubt arises if the candidate's last term lies strictly between this replica's last term and its current term. In the example
     /// above, A's last term (2) lies between B's last term (1) and B's current term (3). A's log comes from the leader of term 2, which
     /// may have lacked entries that were committed later. A leader of term 3 or later had all of B's committed entries (Raft §5.4.3).
-    pub(in crate::raft) fn is_recovery_from_stale_log(&self, sender: Sender, rpc: &Rpc) -> bool {
+    pub(in crate::raft) fn is_recovery_beyond_summary(
+        &self,
+        sender: Sender,
+        rpc: &Rpc,
+        summarized_term: Term,
+    ) -> bool {
         let Some(request) = recovery_request(sender, rpc) else {
             return false;
         };
-        let is_history_checked = self.incarnation != 0 && sender.incarnation != 0;
+        let is_history_checked = request.last_term <= summarized_term;
         let has_voted = self.term() == sender.term && self.hard_state.vote == Some(sender.node);
         let ends_in_skipped_term =
             self.log.last_term() < request.last_term && request.last_term < self.term();
         ends_in_skipped_term && self.log.commit() > Index::ZERO && !is_history_checked && !has_voted
     }
 
-    /// Handles a message for which `is_recovery_from_stale_log` is true: sends a refusal for a pre-vote, and ignores a vote request.
+    /// Refuses a recovery: sends a refusal for a pre-vote, and ignores a vote request.
     ///
     /// If this replica stayed silent, the candidate would report it as unreachable. The operator would then repeat the recovery without
     /// the survivor that has the committed entries.
