@@ -22,7 +22,7 @@ pub struct Mailbox<T> {
 #[derive(Debug)]
 struct State<T> {
     items: Vec<T>,
-    /// The total weight of each [`Lane`]. Only [`Mailbox::push_bounded`] adds to it, and taking the items resets it.
+    /// The total weight of each [`Lane`]. Only [`Mailbox::push_bounded`] adds to it. It is reset when the queue becomes empty.
     weights: [Weight; 2],
     closed: bool,
     /// Whether the owner has yet to be woken for the queued items, because all of them came from [`Mailbox::push_quietly`].
@@ -110,7 +110,7 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Like [`Self::push_all`], from an iterator. If the mailbox is closed, returns false and consumes no item.
+    /// Like [`Self::push_all`], from an iterator. If a closed mailbox refuses the items, returns false and consumes none.
     pub(crate) fn extend(&self, items: impl Iterator<Item = T>) -> bool {
         let (_, max_items) = items.size_hint();
         if max_items == Some(0) {
@@ -268,7 +268,13 @@ impl<T> Mailbox<T> {
 
     /// Removes and returns the items that match `is_wanted`, in order.
     pub fn extract(&self, is_wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
-        self.state.lock().items.extract_if(.., is_wanted).collect()
+        let mut state = self.state.lock();
+        let extracted = state.items.extract_if(.., is_wanted).collect();
+        // The owner of an empty mailbox sleeps before it resets the weights, and a refused push does not wake it.
+        if state.items.is_empty() {
+            state.weights = [Weight::default(); 2];
+        }
+        extracted
     }
 
     /// Closes the mailbox and drops the queued items, because the owner is gone.
@@ -333,5 +339,15 @@ mod tests {
                 );
             });
         }
+    }
+
+    #[test]
+    fn a_mailbox_that_an_extraction_has_emptied_accepts_items() {
+        let mailbox = Mailbox::default();
+        let one = Weight { count: 1, bytes: 1 };
+        let push = |item| mailbox.push_bounded(item, Lane::Requests, one, one);
+        assert_eq!((push(1), push(2)), (Ok(()), Err((2, false))));
+        assert_eq!(mailbox.extract(|_| true), [1]);
+        assert_eq!(push(2), Ok(()));
     }
 }
