@@ -17,9 +17,9 @@ use multiraft_engine::traits::PeerAddress;
 /// A peer's addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Addresses {
-    named: Vec<PeerAddress>,
-    /// The position of the round robin in `named`. That address is tried next, unless there is an introduced one.
-    named_index: usize,
+    from_memberships: Vec<PeerAddress>,
+    /// The position of the round robin in `from_memberships`. That address is tried next, unless there is an introduced one.
+    round_robin_index: usize,
     /// The introduced address. It is never one of the named addresses.
     introduced: Option<PeerAddress>,
 }
@@ -27,39 +27,39 @@ pub struct Addresses {
 impl Addresses {
     /// Returns the address to try next.
     pub fn next(&self) -> Option<&PeerAddress> {
-        let named = self.named.get(self.named_index);
-        self.introduced.as_ref().or(named)
+        let membership_address = self.from_memberships.get(self.round_robin_index);
+        self.introduced.as_ref().or(membership_address)
     }
 
     /// Returns all addresses, beginning with the one to try next.
     pub fn all(&self) -> impl Iterator<Item = &PeerAddress> {
-        let (before, after) = self.named.split_at(self.named_index);
+        let (before, after) = self.from_memberships.split_at(self.round_robin_index);
         self.introduced.iter().chain(after).chain(before)
     }
 
     /// Whether the membership of one of this node's groups has an address for this peer.
     pub fn is_named(&self) -> bool {
-        !self.named.is_empty()
+        !self.from_memberships.is_empty()
     }
 
     /// Whether the peer's only address comes from an introduction.
     pub fn is_only_introduced(&self) -> bool {
-        self.named.is_empty() && self.introduced.is_some()
+        self.from_memberships.is_empty() && self.introduced.is_some()
     }
 
     /// Replaces the named addresses. The round robin continues at the first address that was not named before. If no address is new,
     /// it stays at its current address, or restarts if that address was removed.
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
-        let is_new = |address: &PeerAddress| !self.named.contains(address);
+        let is_new = |address: &PeerAddress| !self.from_memberships.contains(address);
         let index_of_new = addresses.iter().position(is_new);
-        let current = self.named.get(self.named_index);
+        let current = self.from_memberships.get(self.round_robin_index);
         let index_of_current = || {
             addresses
                 .iter()
                 .position(|address| Some(address) == current)
         };
-        self.named_index = index_of_new.or_else(index_of_current).unwrap_or(0);
-        self.named = addresses;
+        self.round_robin_index = index_of_new.or_else(index_of_current).unwrap_or(0);
+        self.from_memberships = addresses;
         // The introduced address must still be tried first, but the new list may name it. `introduce` handles both cases.
         if let Some(introduced) = self.introduced.take() {
             self.introduce(introduced);
@@ -69,8 +69,11 @@ impl Addresses {
     /// Records the address from an introduction, which is tried next.
     pub fn introduce(&mut self, address: PeerAddress) {
         // A named address is not stored twice: the round robin moves to it, and any earlier introduced address is discarded.
-        let position = self.named.iter().position(|named| *named == address);
-        self.named_index = position.unwrap_or(self.named_index);
+        let position = self
+            .from_memberships
+            .iter()
+            .position(|known| *known == address);
+        self.round_robin_index = position.unwrap_or(self.round_robin_index);
         self.introduced = position.is_none().then_some(address);
     }
 
@@ -78,8 +81,8 @@ impl Addresses {
     pub fn on_failure(&mut self, address: &PeerAddress) {
         // An introduced address is discarded. A named one is only skipped.
         let was_introduced = self.introduced.take_if(|known| known == address).is_some();
-        if !was_introduced && self.named.get(self.named_index) == Some(address) {
-            self.named_index = (self.named_index + 1) % self.named.len();
+        if !was_introduced && self.from_memberships.get(self.round_robin_index) == Some(address) {
+            self.round_robin_index = (self.round_robin_index + 1) % self.from_memberships.len();
         }
     }
 

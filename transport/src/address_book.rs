@@ -52,7 +52,7 @@ impl Entry {
 
 impl AddressBook {
     /// Replaces the book's nodes and their recorded addresses with the directory's. A node that stays keeps its seen address.
-    pub fn record(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
+    pub fn set_recorded(&self, addresses: BTreeMap<NodeId, PeerAddress>) {
         let mut entries = self.entries.lock();
         let mut old_entries = std::mem::take(&mut *entries);
         for (node, recorded) in addresses {

@@ -39,7 +39,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::address_book::AddressBook;
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::ports::Dialler;
+use crate::ports::SchemeSelector;
 use crate::standby::Standbys;
 use crate::twin::TwinEvidence;
 
@@ -49,7 +49,7 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of peers whose IP address is remembered.
 const MAX_KNOWN_PEERS: usize = 1024;
 
-/// The state by which a node admits peers. It also holds the state for reaching them (`book`, `dialler` and `standbys`).
+/// The state by which a node admits peers. It also holds the state for reaching them (`address_book`, `scheme_selector` and `standbys`).
 pub struct Admission {
     /// The nodes that are banned from connecting. The settings call them `refused_nodes`.
     banned: watch::Sender<BTreeSet<NodeId>>,
@@ -58,9 +58,9 @@ pub struct Admission {
     /// This node's roster, or `None` if it is not enrolled.
     roster: watch::Sender<Option<Roster>>,
     /// The addresses of the enrolled nodes.
-    pub(crate) book: AddressBook,
+    pub(crate) address_book: AddressBook,
     /// Chooses between TLS and plain TCP for outgoing connections.
-    pub(crate) dialler: Dialler,
+    pub(crate) scheme_selector: SchemeSelector,
     /// Idle connections that peers have opened in advance. This node uses one if it cannot dial that peer.
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
@@ -78,8 +78,8 @@ impl Admission {
             banned: watch::Sender::new(banned.iter().copied().collect()),
             peer_ips: Mutex::default(),
             roster: watch::Sender::default(),
-            book: AddressBook::default(),
-            dialler: Dialler::default(),
+            address_book: AddressBook::default(),
+            scheme_selector: SchemeSelector::default(),
             twin: TwinEvidence::default(),
             met_enrolled_peer_at: Mutex::default(),
             standbys: Standbys::default(),
@@ -99,8 +99,8 @@ impl Admission {
 
     /// Whether [standby connections](crate::standby), the idle connections in `standbys`, are enabled. They are enabled on a node that
     /// is enrolled, or that listens on etcd peer URLs.
-    pub(crate) fn has_standbys(&self) -> bool {
-        let listens_on_peer_urls = !self.dialler.ports.listeners.is_empty();
+    pub(crate) fn are_standbys_enabled(&self) -> bool {
+        let listens_on_peer_urls = !self.scheme_selector.ports.listeners.is_empty();
         self.directory().is_some() || listens_on_peer_urls
     }
 
@@ -174,7 +174,7 @@ impl Admission {
 
     /// Whether a connection needs no certificate: it has no TLS, which an empty `chain` shows, and this node has a plaintext listener.
     fn is_allowed_plaintext(&self, chain: &[CertificateDer<'_>]) -> bool {
-        chain.is_empty() && self.dialler.ports.has_plain()
+        chain.is_empty() && self.scheme_selector.ports.has_plaintext_listener()
     }
 
     /// Records the IP address at which a handshake with `node` has succeeded.

@@ -37,14 +37,14 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     } else {
         common.config.ping_period
     };
-    let has_fragments = peer.minor >= FRAGMENTS_SINCE_MINOR;
+    let supports_fragments = peer.minor >= FRAGMENTS_SINCE_MINOR;
     // Besides a failed read or write, three events end the connection:
     // - The peer is no longer admitted. `chain` holds the certificates that it has presented.
     // - The cluster records another incarnation for the peer.
     // - A newer connection replaces this one.
     let write_and_watch = async {
         tokio::select! {
-            result = write_frames(writer, link, generation, ping_period, has_fragments) => result,
+            result = write_frames(writer, link, generation, ping_period, supports_fragments) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
             error = common.admission.incarnation_mismatch(link.node, peer.incarnation) => Err(error),
             () = link.replaced(generation) => Err(Error::Replaced(link.node)),
@@ -52,7 +52,7 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     };
     // Reads wake this task most often. `when_woken` polls `write_and_watch` only if one of its own futures has caused the wake-up.
     let result = tokio::select! {
-        result = read_frames(reader, link, peer.incarnation, has_fragments) => result,
+        result = read_frames(reader, link, peer.incarnation, supports_fragments) => result,
         result = when_woken(write_and_watch) => result,
     };
     // Both branches end only with an error, so `Error::Closed` is just a default.
@@ -65,7 +65,7 @@ async fn write_frames(
     link: &Link,
     generation: u64,
     ping_period: Duration,
-    has_fragments: bool,
+    supports_fragments: bool,
 ) -> Result<(), Error> {
     let Common {
         config, metrics, ..
@@ -75,7 +75,7 @@ async fn write_frames(
     let heartbeats_per_frame = link.heartbeats_per_frame.clone();
     let frame_writer = FrameWriter::new(
         writer,
-        has_fragments.then(Fragmenter::default),
+        supports_fragments.then(Fragmenter::default),
         frames_sent,
         bytes_sent,
         heartbeats_per_frame,
@@ -95,7 +95,7 @@ async fn write_frames(
             );
             flushed.await.map_err(|_| Error::Silent)??;
             if frame_writer.has_long_frame() {
-                link.take_control(generation, &mut frame_writer.items)?;
+                link.take_control_messages(generation, &mut frame_writer.items)?;
                 if !frame_writer.items.is_empty() {
                     frame_writer.encode_items(|item| link.on_oversized(item));
                 }

@@ -68,7 +68,7 @@ pub struct Ends {
     /// Verifies a peer's certificate chain outside of a TLS handshake.
     verifier: Arc<dyn ClientCertVerifier>,
     /// What a peer's certificate must name: its node id, its host, or nothing.
-    pub(crate) check: Arc<PeerCheck>,
+    pub(crate) peer_check: Arc<PeerCheck>,
     /// The configurations from a separate set of certificate files for outgoing connections, if the node has such files. Outgoing
     /// connections then use the `connector` in this field instead of the one above. The nested value's own `dialling` is always `None`.
     pub(crate) dialling: Option<Arc<Renewed<Self>>>,
@@ -280,7 +280,7 @@ fn build_ends(
         acceptor: TlsAcceptor::from(Arc::new(server)),
         connector: TlsConnector::from(Arc::new(client)),
         verifier: client_verifier,
-        check: Arc::clone(peer_check),
+        peer_check: Arc::clone(peer_check),
         dialling: None,
     })
 }

@@ -59,7 +59,7 @@ struct Visit {
 
 /// Visits addresses until each node in the address book has been reached. `seeds` are further addresses to try.
 pub(crate) async fn find_peers(common: Arc<Common>, mut seeds: Vec<PeerAddress>) {
-    let (book, own_id) = (&common.admission.book, common.config.node);
+    let (book, own_id) = (&common.admission.address_book, common.config.node);
     let mut unreached: BTreeSet<NodeId> = book
         .all()
         .into_keys()
@@ -134,7 +134,10 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     }
     let is_listed = common.admission.is_in_roster(node, peer.incarnation);
     if is_listed {
-        common.admission.book.on_announced(node, &responder_address);
+        common
+            .admission
+            .address_book
+            .on_announced(node, &responder_address);
     }
     Ok(Visit {
         responder: is_listed.then_some(node),
@@ -149,7 +152,7 @@ pub(crate) async fn respond(
     remote: IpAddr,
     mut request: &[u8],
 ) -> Result<Vec<u8>, Error> {
-    let book = &common.admission.book;
+    let book = &common.admission.address_book;
     let address = to_dialable(introduce::read(&mut request).await?, remote);
     if let Some(address) = address.filter(|_| common.admission.is_in_roster(node, incarnation)) {
         book.on_announced(node, &address);

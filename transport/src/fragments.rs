@@ -59,7 +59,7 @@ impl Fragmenter {
 
     /// Appends the next fragment to `out`, if any bytes remain. The size doubles while the socket accepts each fragment at once, so
     /// a fast link needs few system calls.
-    pub fn cut(&mut self, out: &mut VecDeque<Bytes>) {
+    pub fn take_fragment(&mut self, out: &mut VecDeque<Bytes>) {
         let size = (2 * self.previous_bytes).clamp(MIN_BYTES, MAX_BYTES);
         let mut missing = size.min(self.bytes);
         if missing == 0 {
@@ -115,7 +115,7 @@ mod tests {
     /// Returns the body of the next fragment.
     fn next(fragmenter: &mut Fragmenter) -> Vec<u8> {
         let mut out = VecDeque::new();
-        fragmenter.cut(&mut out);
+        fragmenter.take_fragment(&mut out);
         let fragment = out.make_contiguous().concat();
         let (header, body) = fragment.split_first_chunk().expect("a header");
         assert_eq!(decode_header(header).expect("intact"), Some(body.len()));

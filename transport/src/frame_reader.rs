@@ -34,12 +34,12 @@ pub(crate) const FRAME_TIMEOUT_FACTOR: u32 = 4;
 const MIN_BYTES_PER_MILLISECOND: u64 = 16;
 
 /// A reader that counts its completed reads. The count shows that the peer is alive, even while no frame completes.
-struct Counted<'a> {
+struct CountingReader<'a> {
     reader: Reader,
     reads: &'a AtomicU64,
 }
 
-impl AsyncRead for Counted<'_> {
+impl AsyncRead for CountingReader<'_> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -78,7 +78,7 @@ impl LongFrame {
 }
 
 struct FrameReader<'a> {
-    reader: Counted<'a>,
+    reader: CountingReader<'a>,
     link: &'a Link,
     /// The id of the peer's data directory.
     incarnation: u64,
@@ -91,13 +91,13 @@ pub(crate) async fn read_frames(
     reader: Reader,
     link: &Link,
     incarnation: u64,
-    has_fragments: bool,
+    supports_fragments: bool,
 ) -> Result<(), Error> {
     let bytes_received = &link.common.metrics.bytes_received;
     let bytes_received = bytes_received.get_or_create(&link.label).clone();
     let reads = &link.reads;
     let mut frames = FrameReader {
-        reader: Counted { reader, reads },
+        reader: CountingReader { reader, reads },
         link,
         incarnation,
         buffer: BytesMut::new(),
@@ -105,7 +105,7 @@ pub(crate) async fn read_frames(
     };
     loop {
         let header = frames.read_header().await?;
-        let fragment_bytes = if has_fragments {
+        let fragment_bytes = if supports_fragments {
             fragments::decode_header(&header)?
         } else {
             None
@@ -181,7 +181,7 @@ impl FrameReader<'_> {
         long_frame.bytes.extend_from_slice(&buffered);
         let mut rest = (&mut self.reader).take((bytes - buffered.len()) as u64);
         let common = &self.link.common;
-        let filling = fill_charging(
+        let filling = fill_keeping_charges(
             &mut rest,
             &mut long_frame.bytes,
             wanted_bytes,
@@ -239,7 +239,7 @@ pub(crate) async fn fill(
     silence: Duration,
     budget: &Arc<Budget>,
 ) -> Result<(), Error> {
-    fill_charging(
+    fill_keeping_charges(
         reader,
         buffer,
         wanted_bytes,
@@ -259,7 +259,7 @@ fn charge(charges: &mut Vec<Charge>, bytes: usize, budget: &Arc<Budget>) -> Resu
 }
 
 /// Like [`fill`], but the buffer stays charged until the caller drops `charges`.
-async fn fill_charging(
+async fn fill_keeping_charges(
     reader: &mut (impl AsyncRead + Unpin),
     buffer: &mut BytesMut,
     wanted_bytes: usize,

@@ -27,7 +27,7 @@ const COPY_BELOW_BYTES: usize = 1 << 10;
 
 /// How a frame travels.
 #[derive(Clone, Copy)]
-enum Cutting {
+enum Fragmentation {
     Whole,
     Fragments,
 }
@@ -86,7 +86,7 @@ impl FrameWriter {
     /// Queues the next fragment of the long frame behind the encoded frames, and writes as much as the socket accepts at once.
     pub fn send_fragment(&mut self) {
         if let Some(fragmenter) = &mut self.fragmenter {
-            fragmenter.cut(&mut self.unwritten);
+            fragmenter.take_fragment(&mut self.unwritten);
         }
         if !self.flush_now()
             && let Some(fragmenter) = &mut self.fragmenter
@@ -104,13 +104,17 @@ impl FrameWriter {
         if items.is_empty() {
             self.builder = FrameBuilder::default(); // an idle connection keeps no buffers
             lists::release_if_idle();
-            return self.finish_frame(Cutting::Whole);
+            return self.finish_frame(Fragmentation::Whole);
         }
         if let Some(first_data) = self.start_of_long_data(&items) {
-            self.encode(items.drain(..first_data), Cutting::Whole, &on_oversized);
-            self.encode(items.drain(..), Cutting::Fragments, &on_oversized);
+            self.encode(
+                items.drain(..first_data),
+                Fragmentation::Whole,
+                &on_oversized,
+            );
+            self.encode(items.drain(..), Fragmentation::Fragments, &on_oversized);
         } else {
-            self.encode(items.drain(..), Cutting::Whole, &on_oversized);
+            self.encode(items.drain(..), Fragmentation::Whole, &on_oversized);
         }
         self.items = items; // keeps the buffer's capacity
     }
@@ -127,12 +131,17 @@ impl FrameWriter {
         is_long.then_some(first_data)
     }
 
-    fn encode(&mut self, items: Drain<Item>, cutting: Cutting, on_oversized: &impl Fn(&Item)) {
+    fn encode(
+        &mut self,
+        items: Drain<Item>,
+        fragmentation: Fragmentation,
+        on_oversized: &impl Fn(&Item),
+    ) {
         for item in items {
             if !self.try_add(&item) {
                 // The message does not fit into the current frame, so it is tried again in an empty one.
                 if !self.builder.is_empty() {
-                    self.finish_frame(cutting);
+                    self.finish_frame(fragmentation);
                 }
                 if !self.try_add(&item) {
                     on_oversized(&item);
@@ -143,7 +152,7 @@ impl FrameWriter {
             }
         }
         if !self.builder.is_empty() {
-            self.finish_frame(cutting);
+            self.finish_frame(fragmentation);
         }
     }
 
@@ -156,7 +165,7 @@ impl FrameWriter {
     }
 
     /// Completes the current frame, and queues its bytes for the next flush. An empty frame is a ping.
-    fn finish_frame(&mut self, cutting: Cutting) {
+    fn finish_frame(&mut self, fragmentation: Fragmentation) {
         if self.heartbeats_in_frame > 0 {
             let heartbeats = std::mem::take(&mut self.heartbeats_in_frame);
             self.heartbeats_per_frame.observe(heartbeats.into());
@@ -164,9 +173,9 @@ impl FrameWriter {
         self.frames_sent.inc();
         self.builder.drain(COPY_BELOW_BYTES, |piece| {
             self.bytes_sent.inc_by(piece.len() as u64);
-            match (cutting, &mut self.fragmenter) {
-                (Cutting::Fragments, Some(fragmenter)) => fragmenter.push(piece),
-                (Cutting::Whole, _) | (_, None) => self.unwritten.push_back(piece),
+            match (fragmentation, &mut self.fragmenter) {
+                (Fragmentation::Fragments, Some(fragmenter)) => fragmenter.push(piece),
+                (Fragmentation::Whole, _) | (_, None) => self.unwritten.push_back(piece),
             }
         });
     }

@@ -81,7 +81,7 @@ pub use acceptor::accept;
 pub(crate) use acceptor::{receive, respond};
 pub use dialler::{connect_for_messages, connect_for_snapshot};
 pub(crate) use dialler::{
-    connect_to_any, connect_to_inquire, connect_to_introduce, connect_to_offer,
+    connect_for_standby, connect_to_any, connect_to_inquire, connect_to_introduce,
 };
 pub use hello::HELLO_BYTES;
 pub(crate) use hello::{Hello, read};

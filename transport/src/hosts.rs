@@ -77,10 +77,10 @@ impl HostCheck {
     /// `leaf` is the peer's own certificate, the first of its chain.
     fn check_allow_lists(&self, leaf: &CertificateDer<'_>) -> Result<Names, Error> {
         let names = Names::of(leaf).ok_or(Error::Refused("its certificate cannot be read"))?;
-        if !self.common_names.is_empty() && !self.common_names.contains(&names.common) {
+        if !self.common_names.is_empty() && !self.common_names.contains(&names.common_name) {
             return Err(Error::Host {
                 expected: self.common_names.join(" or "),
-                found: format!("{:?}", names.common),
+                found: format!("{:?}", names.common_name),
             });
         }
         if !self.hosts.is_empty() && !self.hosts.iter().any(|host| is_valid_for(leaf, host)) {
@@ -147,7 +147,7 @@ fn host_mismatch(certificate: &[u8], expected: &str) -> Error {
 /// A certificate's common name, and its subject alternative names.
 #[derive(Default)]
 struct Names {
-    common: String,
+    common_name: String,
     /// The alternative names that are DNS names.
     dns_hosts: Vec<String>,
     /// The alternative names that are IP addresses.
@@ -160,7 +160,7 @@ impl Names {
         let common = parsed.subject().iter_common_name().last();
         let common = common.map(AttributeTypeAndValue::as_str).transpose().ok()?;
         let mut names = Self {
-            common: common.unwrap_or_default().to_owned(),
+            common_name: common.unwrap_or_default().to_owned(),
             ..Self::default()
         };
         let alternatives = parsed.subject_alternative_name().ok()?;

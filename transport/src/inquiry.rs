@@ -118,7 +118,7 @@ impl Inquiries {
                 return write_message(&mut stream, &response).await.map(|()| None);
             }
             // A node that uses standby connections accepts the peer's offer by echoing the tag.
-            if request == standby::TAG && common.admission.has_standbys() {
+            if request == standby::TAG && common.admission.are_standbys_enabled() {
                 write_message(&mut stream, standby::TAG).await?;
                 common.admission.standbys.keep(from, stream);
                 return Ok(None);
@@ -212,7 +212,7 @@ pub async fn visit(
         let config = Config::new(cluster_id, visitor, /* incarnation */ u64::MAX);
         // An inquiry's handshake does not send the caller's own address, so `address` serves as a placeholder for it.
         let mut common = Common::new(config, credentials.clone(), address.clone());
-        common.admission.dialler.ports = ports.clone();
+        common.admission.scheme_selector.ports = ports.clone();
         match inquire(&common, peer, address, request).await {
             Err(Error::Cluster { theirs, .. }) if corrections_left > 0 => {
                 corrections_left -= 1;

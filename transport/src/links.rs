@@ -217,8 +217,8 @@ impl Links {
     /// which may have another source: the current connection, the address book or an introduction.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.by_peer.lock();
-        let named = links.iter().filter(|(_, link)| link.is_named());
-        named
+        let members = links.iter().filter(|(_, link)| link.is_named());
+        members
             .filter_map(|(&node, link)| Some((node, link.addresses().into_iter().next()?)))
             .collect()
     }
@@ -301,7 +301,7 @@ async fn dial_forever(link: &Link) {
 /// A dial tries the address book first. If the book has another address for the peer, this function assumes that the book's address
 /// has worked. It returns that address as `Reached::Told`, which leaves the link's own addresses unchanged.
 fn reached_by_dial(link: &Link, address: PeerAddress) -> Reached {
-    match link.common.admission.book.best(link.node) {
+    match link.common.admission.address_book.best(link.node) {
         Some(in_book) if in_book != address => Reached::Told(in_book),
         _ => Reached::Dialled(address),
     }

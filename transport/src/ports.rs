@@ -49,7 +49,7 @@ impl PeerPorts {
         self.listeners.iter().any(|(_, has_tls)| *has_tls)
     }
 
-    pub(crate) fn has_plain(&self) -> bool {
+    pub(crate) fn has_plaintext_listener(&self) -> bool {
         self.listeners.iter().any(|(_, has_tls)| !has_tls)
     }
 
@@ -80,14 +80,14 @@ impl PeerPorts {
 
 /// Chooses the scheme of each outgoing connection.
 #[derive(Default)]
-pub(crate) struct Dialler {
+pub(crate) struct SchemeSelector {
     pub ports: PeerPorts,
     /// For each peer, whether the next dial tries TLS first. An entry is written when a dial succeeds only at its second attempt.
     /// The key `None` stands for all peers whose id is not known before dialling.
     tls_first_by_peer: Mutex<BTreeMap<Option<NodeId>, bool>>,
 }
 
-impl Dialler {
+impl SchemeSelector {
     /// Calls `connect` with the scheme that is most likely to work. Retries with the other scheme if both are permitted. The
     /// argument of `connect` selects the scheme: `Credentials::None` stands for plaintext.
     pub async fn dial<T, F: Future<Output = Result<T, Error>>>(

@@ -193,7 +193,7 @@ impl Queue {
 
     /// Like [`Self::take`], but appends the messages to `taken`.
     pub(crate) fn take_into(&mut self, taken: &mut Vec<Item>, frame_bytes: usize) {
-        let mut total = self.take_control(taken, frame_bytes);
+        let mut total = self.take_control_messages(taken, frame_bytes);
         let small_popped_before = self.small.popped;
         let mut next_fits = true; // the first small message is taken even if the frame is full
         while next_fits && let Some((item, bytes)) = self.small.pop() {
@@ -221,7 +221,11 @@ impl Queue {
     }
 
     /// Appends control messages of about `frame_bytes` to `taken`, and returns their size.
-    pub(crate) fn take_control(&mut self, taken: &mut Vec<Item>, frame_bytes: usize) -> usize {
+    pub(crate) fn take_control_messages(
+        &mut self,
+        taken: &mut Vec<Item>,
+        frame_bytes: usize,
+    ) -> usize {
         let mut total = 0;
         while total < frame_bytes
             && let Some((item, bytes)) = self.control.pop()

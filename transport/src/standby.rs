@@ -114,13 +114,13 @@ impl Standbys {
         }
     }
 
-    /// Connects to a peer. Runs the `direct` dial first. If that fails or is slow, also runs `initiate`, the dialler's side of the
+    /// Connects to a peer. Runs the `direct` dial first. If that fails or is slow, also runs `run_handshake`, the dialler's side of the
     /// handshake, on the peer's standby connection. `address` is used only in the warning.
     pub async fn dial_with_fallback<T, F: Future<Output = Result<T, Error>>>(
         &self,
         (peer, address): (NodeId, &PeerAddress),
         direct: impl Future<Output = Result<T, Error>>,
-        initiate: impl FnOnce(Stream) -> F,
+        run_handshake: impl FnOnce(Stream) -> F,
     ) -> Result<T, Error> {
         let last_dial_used_standby = self
             .offers
@@ -129,14 +129,14 @@ impl Standbys {
             .is_some_and(|offer| offer.last_dial_used_standby);
         let via_standby = async {
             // The errors of this attempt are never reported: if both attempts fail, `staggered` returns the error of `direct`.
-            let initiating = async {
+            let handshaking = async {
                 let standby = self.take(peer).await.ok_or(Error::Closed)?;
-                initiate(standby).await
+                run_handshake(standby).await
             };
-            let initiated = timeout(HANDSHAKE_TIMEOUT, initiating)
+            let result = timeout(HANDSHAKE_TIMEOUT, handshaking)
                 .await
                 .unwrap_or(Err(Error::Silent));
-            initiated.map(|connection| (connection, Route::Standby))
+            result.map(|connection| (connection, Route::Standby))
         };
         let direct = async { direct.await.map(|connection| (connection, Route::Direct)) };
         let head_start = if last_dial_used_standby {
@@ -204,7 +204,7 @@ async fn offer_once(
     address: &PeerAddress,
 ) -> Result<Option<(Stream, Hello)>, Error> {
     let offering = async {
-        let mut stream = handshake::connect_to_offer(common, peer, address).await?;
+        let mut stream = handshake::connect_for_standby(common, peer, address).await?;
         let response = inquiry::exchange(&mut stream, TAG).await?;
         Ok((stream, response))
     };

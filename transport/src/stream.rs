@@ -85,9 +85,9 @@ impl Stream {
         let dialling_config = tls_config.dialling.map(|dialling| dialling.current());
         let connector = dialling_config.map_or(tls_config.connector, |config| config.connector);
         let stream = connector.connect(placeholder_name, stream).await?;
-        let stream = Self::tls(stream.into(), remote, &tls_config.check);
+        let stream = Self::tls(stream.into(), remote, &tls_config.peer_check);
         tls_config
-            .check
+            .peer_check
             .check_dialled(&stream.chain, socket::certified_name(&address.host))?;
         Ok(stream)
     }
@@ -101,9 +101,9 @@ impl Stream {
         let tls_config = certificates.current();
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         let stream = tls_config.acceptor.accept(stream).await?;
-        let stream = Self::tls(stream.into(), remote, &tls_config.check);
+        let stream = Self::tls(stream.into(), remote, &tls_config.peer_check);
         tls_config
-            .check
+            .peer_check
             .check_accepted(&stream.chain, remote)
             .await?;
         Ok(stream)

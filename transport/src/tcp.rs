@@ -77,7 +77,7 @@ struct Shared {
     inquiries: Inquiries,
     tunnels: Tunnels,
     /// Limits the rate of warnings about refused connections.
-    warnings: Throttle,
+    warning_throttle: Throttle,
 }
 
 impl TcpTransport {
@@ -124,14 +124,14 @@ impl TcpTransport {
         let announced_address = config.own_address(local_addr);
         let mut common = Common::new(config, credentials, announced_address);
         common.admission.is_isolated = ports.starts_isolated.into();
-        common.admission.dialler.ports = ports;
+        common.admission.scheme_selector.ports = ports;
         let common = Arc::new(common);
         let shared = Arc::new(Shared {
             links: Links::new(Arc::clone(&common), runtime.clone()),
             snapshots: Snapshots::new(Arc::clone(&common), snapshots, runtime),
             inquiries: Inquiries::new(),
             tunnels: Tunnels::new(),
-            warnings: Throttle::default(),
+            warning_throttle: Throttle::default(),
             common,
         });
         Ok(Arc::new(Self {
@@ -206,7 +206,11 @@ impl TcpTransport {
     #[doc(hidden)]
     pub fn set_addresses(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
         addresses.retain(|_, address| address.is_well_formed());
-        self.shared.common.admission.book.record(addresses);
+        self.shared
+            .common
+            .admission
+            .address_book
+            .set_recorded(addresses);
     }
 
     /// Starts a background search for the nodes in the roster, which also announces this node's address to them. `seeds` are

@@ -44,21 +44,21 @@ pub struct Tunnel {
 /// The receiving side of tunnels: the limits on their number, and the channel that passes them to the application.
 pub(crate) struct Tunnels {
     slots: Slots,
-    listener: Mutex<Option<mpsc::Sender<Tunnel>>>,
+    to_application: Mutex<Option<mpsc::Sender<Tunnel>>>,
 }
 
 impl Tunnels {
     pub fn new() -> Self {
         Self {
             slots: Slots::new(MAX_OPEN, MAX_OPEN_PER_PEER),
-            listener: Mutex::default(),
+            to_application: Mutex::default(),
         }
     }
 
     /// Returns the channel of incoming tunnels, which replaces any earlier one. Tunnels are refused until this is called.
     pub fn listen(&self) -> mpsc::Receiver<Tunnel> {
         let (sender, receiver) = mpsc::channel(MAX_OPEN);
-        *self.listener.lock() = Some(sender);
+        *self.to_application.lock() = Some(sender);
         receiver
     }
 
@@ -71,10 +71,10 @@ impl Tunnels {
     ) -> Result<(), Error> {
         let slot = self.slots.take(peer);
         let _slot = slot.ok_or(Error::Refused("too many tunnels"))?;
-        let listener = self.listener.lock().clone();
+        let to_application = self.to_application.lock().clone();
         let (relay_end, stream) = stream_pair();
-        listener
-            .and_then(|listener| listener.try_send(Tunnel { from, stream }).ok())
+        to_application
+            .and_then(|sender| sender.try_send(Tunnel { from, stream }).ok())
             .ok_or(Error::Refused("this node accepts no tunnels"))?;
         connection.writer.send(&[ACCEPTED]).await?;
         relay(common, peer, connection, relay_end).await;

@@ -60,7 +60,7 @@ pub(crate) struct TwinEvidence {
     /// The latest dial to each address.
     dials: Mutex<BTreeMap<PeerAddress, Dial>>,
     /// Limits the rate of the warning about a twin.
-    warnings: Throttle,
+    warning_throttle: Throttle,
 }
 
 /// A time span in which this process closes and refuses all connections.
@@ -75,7 +75,7 @@ struct Yielding {
 enum Dial {
     Running,
     Ended {
-        reached: Reached,
+        responder: Responder,
         /// When [`is_ruled_out`] first used the result. The validity period starts then, and not at the end of the dial. The result
         /// could otherwise expire unseen, because two calls of that function can be an election timeout apart.
         first_used: Option<Instant>,
@@ -84,11 +84,11 @@ enum Dial {
 
 /// The process that a dial has reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reached {
+enum Responder {
     /// The dialling process.
-    Itself,
+    ThisProcess,
     /// Another process with this node's id.
-    ItsTwin,
+    Twin,
     /// No process, or one with another id.
     Neither,
 }
@@ -97,7 +97,7 @@ impl TwinEvidence {
     /// Records the detection of a twin, and logs a warning.
     pub(crate) fn on_twin_detected(&self) {
         *self.detected_at.lock() = Some(Instant::now());
-        if self.warnings.pass().is_some() {
+        if self.warning_throttle.pass().is_some() {
             tracing::warn!("another process runs with this node's id: stop one of them");
         }
     }
@@ -157,15 +157,15 @@ pub(crate) fn is_ruled_out(
     match dials.get_mut(address) {
         Some(Dial::Running) => return false,
         Some(Dial::Ended {
-            reached,
+            responder,
             first_used,
         }) if first_used.is_none_or(|at| at.elapsed() < validity_period(common)) => {
             first_used.get_or_insert_with(Instant::now);
-            let dial_permits = match reached {
-                Reached::Itself => true,
-                Reached::ItsTwin => false,
+            let dial_permits = match responder {
+                Responder::ThisProcess => true,
+                Responder::Twin => false,
                 // A twin that was detected long ago may only be restarting, so the operator must decide in that case.
-                Reached::Neither => is_join_requested || evidence.detected_at.lock().is_none(),
+                Responder::Neither => is_join_requested || evidence.detected_at.lock().is_none(),
             };
             return dial_permits && !was_detected_recently(common);
         }
@@ -188,18 +188,18 @@ async fn dial(common: Arc<Common>, address: PeerAddress) {
     // are detections, and only the second raises `times_reached`.
     let has_reached_twin = evidence.times_reached.load(Ordering::Relaxed) > times_reached_before;
     let has_detected_twin = *evidence.detected_at.lock() != detected_before;
-    let reached = match outcome {
-        _ if has_reached_twin => Reached::ItsTwin,
-        Ok(Err(Error::Duplicate(_))) if !has_detected_twin => Reached::Itself,
-        Ok(_) | Err(_) => Reached::Neither,
+    let responder = match outcome {
+        _ if has_reached_twin => Responder::Twin,
+        Ok(Err(Error::Duplicate(_))) if !has_detected_twin => Responder::ThisProcess,
+        Ok(_) | Err(_) => Responder::Neither,
     };
-    if reached == Reached::ItsTwin {
+    if responder == Responder::Twin {
         let until = Instant::now() + YIELD_PERIODS * validity_period(&common);
         let node = common.config.node;
         evidence
             .yielding
             .send_replace(Some(Yielding { node, until }));
-    } else if reached == Reached::Neither
+    } else if responder == Responder::Neither
         && evidence.detected_at.lock().is_some()
         && !was_detected_recently(&common)
     {
@@ -209,7 +209,7 @@ async fn dial(common: Arc<Common>, address: PeerAddress) {
     evidence.dials.lock().insert(
         address,
         Dial::Ended {
-            reached,
+            responder,
             first_used: None,
         },
     );

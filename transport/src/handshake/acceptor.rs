@@ -126,7 +126,7 @@ pub(crate) async fn respond(
     // The peer may have been banned, or its certificate revoked, during the handshake.
     common.admission.verify(credentials, node, &stream.chain)?;
     if let Purpose::Messages(Some(address)) | Purpose::Introduction(address) = &purpose {
-        common.admission.book.on_announced(node, address); // the address book keeps the address for later dials
+        common.admission.address_book.on_announced(node, address); // the address book keeps the address for later dials
     }
     let accepted = Accepted {
         node,

@@ -111,7 +111,7 @@ pub(crate) async fn connect_to_any(
 /// starts as an inquiry, in which the caller offers it to the peer.
 ///
 /// The caller must apply a timeout.
-pub(crate) async fn connect_to_offer(
+pub(crate) async fn connect_for_standby(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
@@ -132,7 +132,7 @@ async fn dial(
     kind: u32,
 ) -> Result<(Stream, Peer), Error> {
     common.admission.check_not_refused(peer)?;
-    let book = &common.admission.book;
+    let book = &common.admission.address_book;
     let connect = |address: PeerAddress| {
         Box::pin(async move {
             let (stream, _, peer_info) = dial_address(common, Some(peer), &address, kind).await?;
@@ -170,10 +170,10 @@ async fn dial_address(
             run_as_dialler(common, expected, stream, kind).await
         })
     };
-    // `admission.dialler` chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
+    // `admission.scheme_selector` chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
     common
         .admission
-        .dialler
+        .scheme_selector
         .dial((expected, address), &common.credentials, connect)
         .await
 }

@@ -94,7 +94,7 @@ impl Link {
             .iter()
             .map(|connection| &connection.address);
         let mut all: Vec<PeerAddress> = current.cloned().collect();
-        let from_address_book = self.common.admission.book.best(self.node);
+        let from_address_book = self.common.admission.address_book.best(self.node);
         for address in from_address_book.iter().chain(state.addresses.all()) {
             if !all.contains(address) {
                 all.push(address.clone());

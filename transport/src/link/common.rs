@@ -29,7 +29,7 @@ pub struct Common {
     pub metrics: Metrics,
     /// The observer. It is `None` before the start and after the shutdown, when nothing is delivered.
     pub observer: ObserverSlot,
-    /// Decides which nodes may connect. It also holds the address book (`book`).
+    /// Decides which nodes may connect. It also holds the address book.
     pub admission: Admission,
     /// A random id of this process. It distinguishes two processes that run on copies of one data directory.
     pub process: NonZeroU64,

@@ -195,11 +195,15 @@ impl Link {
     }
 
     /// Puts only control messages into the caller's empty buffer `items`. They overtake the rest of a long frame.
-    pub(crate) fn take_control(&self, generation: u64, items: &mut Vec<Item>) -> Result<(), Error> {
+    pub(crate) fn take_control_messages(
+        &self,
+        generation: u64,
+        items: &mut Vec<Item>,
+    ) -> Result<(), Error> {
         let mut state = self.state.lock();
         let connection = state.connection_of(generation);
         let connection = connection.ok_or(Error::Replaced(self.node))?;
-        (connection.queue).take_control(items, self.common.config.frame_bytes);
+        (connection.queue).take_control_messages(items, self.common.config.frame_bytes);
         Ok(())
     }
 

@@ -57,7 +57,7 @@ impl Shared {
         if matches!(error, Error::Io(_) | Error::Closed) {
             // The other end was a port probe, or a peer that was killed during the handshake.
             tracing::debug!(%from, %error, "a connection has ended early");
-        } else if let Some(refused) = self.warnings.pass() {
+        } else if let Some(refused) = self.warning_throttle.pass() {
             // Warnings are throttled. `refused` is the number of refusals since the last warning.
             tracing::warn!(%from, %error, refused, "refused a connection");
         }
@@ -149,13 +149,13 @@ pub(super) async fn offer_standbys(shared: Arc<Shared>) {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
-        // `named` returns the members of this node's groups. Each pass tests `has_standbys` again, because standbys can become
+        // `named` returns the members of this node's groups. Each pass tests `are_standbys_enabled` again, because standbys can become
         // enabled while the node runs.
         let member_links = shared
             .links
             .named()
             .into_keys()
-            .filter(|_| shared.common.admission.has_standbys())
+            .filter(|_| shared.common.admission.are_standbys_enabled())
             .filter_map(|peer| shared.links.get(peer));
         // `insert` returns false for a peer that already has a task.
         for link in member_links.filter(|link| peers_with_task.insert(link.node)) {

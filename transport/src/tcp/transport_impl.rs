@@ -52,7 +52,7 @@ impl Transport for TcpTransport {
     }
 
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>) {
-        let ports = &self.shared.common.admission.dialler.ports;
+        let ports = &self.shared.common.admission.scheme_selector.ports;
         // `with_aliases` adds the configured alternatives of each address. `name` records the list as the peer's addresses.
         let dial_addresses = ports.with_aliases(addresses);
         self.shared.links.name(node, dial_addresses);

@@ -3,7 +3,7 @@
 //!
 //! - The standard verifier ignores the path length constraint and the revocation of a trusted CA (an *authority*).
 //! - The standard verifier rejects a leaf certificate that has X.509 version 1 or `CA:TRUE`. The extended check accepts such a leaf by
-//!   verifying a normalised copy. The function `readable` supplies that copy for the check of a handshake's signature.
+//!   verifying a normalised copy. The function `normalise_if_needed` supplies that copy for the check of a handshake's signature.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use webpki::{CertRevocationList, KeyUsage, OwnedCertRevocationList};
 
 use super::Authorities;
 use super::chain::{Verdict, run_standard_check};
-use super::normalised::readable;
+use super::normalised::normalise_if_needed;
 use crate::certificates::provider;
 
 /// Returns two verifiers of clients: the first requires a certificate, and the second does not. `lists` are the revocation lists.
@@ -96,7 +96,7 @@ impl ClientCertVerifier for ClientVerifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
         let standard = &self.standard;
-        standard.verify_tls12_signature(message, &readable(leaf), signed)
+        standard.verify_tls12_signature(message, &normalise_if_needed(leaf), signed)
     }
 
     fn verify_tls13_signature(
@@ -106,7 +106,7 @@ impl ClientCertVerifier for ClientVerifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, TlsError> {
         let standard = &self.standard;
-        standard.verify_tls13_signature(message, &readable(leaf), signed)
+        standard.verify_tls13_signature(message, &normalise_if_needed(leaf), signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -78,7 +78,7 @@ impl Normalised {
 }
 
 /// Returns the leaf, normalised if necessary, so that `webpki` can read its public key.
-pub(super) fn readable<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
+pub(super) fn normalise_if_needed<'a>(leaf: &CertificateDer<'a>) -> CertificateDer<'a> {
     Normalised::of(leaf).map_or_else(|| leaf.clone(), |leaf| leaf.certificate)
 }
 

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::normalised::{VERSION_3, contents, readable, sequence};
+use super::normalised::{VERSION_3, contents, normalise_if_needed, sequence};
 use super::*;
 
 const REVOKED: u64 = 13;
@@ -106,7 +106,7 @@ fn unusual_leaves_pass_only_if_every_other_check_does() {
     for leaf in root.leaves(|_| {}) {
         assert!(passes(&leaf, &[]));
         assert!(
-            !passes(&readable(&leaf), &[]),
+            !passes(&normalise_if_needed(&leaf), &[]),
             "nobody has signed this form"
         );
         for at in 0..leaf.len() {
