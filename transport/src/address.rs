@@ -1,11 +1,11 @@
 //! The known addresses of one peer, and the order in which they are dialled.
 //!
-//! An address has one of two sources. It is *named* if the membership of a group lists it. It is *introduced* if the peer has sent
-//! it in an introduction, a message that asks this node to dial the sender.
+//! An address has one of two sources. A *membership address* is listed in the membership of one of this node's Raft groups. An
+//! *introduced address* comes from the peer's introduction, a message that asks this node to dial the sender.
 //!
 //! ```text
 //! kind        order        removed
-//! named       round robin  when no membership of this node's groups lists the address
+//! membership  round robin  when no membership of this node's groups lists the address
 //! introduced  first        after one failure
 //! ```
 //! An address is unverified until the peer has responded there: a group may be created with a wrong address, and any node can
@@ -20,7 +20,7 @@ pub struct Addresses {
     from_memberships: Vec<PeerAddress>,
     /// The position of the round robin in `from_memberships`. That address is tried next, unless there is an introduced one.
     round_robin_index: usize,
-    /// The introduced address. It is never one of the named addresses.
+    /// The introduced address. It is never one of the membership addresses.
     introduced: Option<PeerAddress>,
 }
 
@@ -47,8 +47,8 @@ impl Addresses {
         self.from_memberships.is_empty() && self.introduced.is_some()
     }
 
-    /// Replaces the named addresses. The round robin continues at the first address that was not named before. If no address is new,
-    /// it stays at its current address, or restarts if that address was removed.
+    /// Replaces the membership addresses. The round robin continues at the first new address. If no address is new, it stays at its
+    /// current address, or restarts if that address was removed.
     pub fn name(&mut self, addresses: Vec<PeerAddress>) {
         let is_new = |address: &PeerAddress| !self.from_memberships.contains(address);
         let index_of_new = addresses.iter().position(is_new);
@@ -60,7 +60,7 @@ impl Addresses {
         };
         self.round_robin_index = index_of_new.or_else(index_of_current).unwrap_or(0);
         self.from_memberships = addresses;
-        // The introduced address must still be tried first, but the new list may name it. `introduce` handles both cases.
+        // The introduced address must still be tried first, but the new list may contain it. `introduce` handles both cases.
         if let Some(introduced) = self.introduced.take() {
             self.introduce(introduced);
         }
@@ -68,7 +68,7 @@ impl Addresses {
 
     /// Records the address from an introduction, which is tried next.
     pub fn introduce(&mut self, address: PeerAddress) {
-        // A named address is not stored twice: the round robin moves to it, and any earlier introduced address is discarded.
+        // A membership address is not stored twice: the round robin moves to it, and any earlier introduced address is discarded.
         let position = self
             .from_memberships
             .iter()
@@ -79,7 +79,7 @@ impl Addresses {
 
     /// Records that the peer did not respond at `address`, and moves to the next address.
     pub fn on_failure(&mut self, address: &PeerAddress) {
-        // An introduced address is discarded. A named one is only skipped.
+        // An introduced address is discarded. A membership address is only skipped.
         let was_introduced = self.introduced.take_if(|known| known == address).is_some();
         if !was_introduced && self.from_memberships.get(self.round_robin_index) == Some(address) {
             self.round_robin_index = (self.round_robin_index + 1) % self.from_memberships.len();
@@ -150,7 +150,7 @@ mod tests {
         known.introduce(at(6)); // arrives while port 2 is being dialled
         known.on_success(&at(2));
         assert_eq!(order(&known), [2, 1]);
-        known.on_success(&at(7)); // an address that is not named is kept as the introduced one
+        known.on_success(&at(7)); // an address that no membership lists is kept as the introduced one
         assert_eq!(order(&known), [7, 2, 1]);
     }
 }

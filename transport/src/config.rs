@@ -82,8 +82,8 @@ pub struct Config {
     /// The maximum number of peers that are known only from an introduction; default 1,024. More are refused, until one of
     /// them turns out to be unreachable, or the application supplies its address with `set_peer`.
     pub introduced_peers: usize,
-    /// The maximum number of peers that have dialled this node, and for which it has no address; default 256. More are refused.
-    /// Such a peer is *unnamed* because the membership of none of this node's groups lists it. It has sent no introduction either.
+    /// The maximum number of connected peers for which this node stores no address; default 256. More are refused. Such a peer has
+    /// dialled this node, is not a member of any of this node's groups, and has sent no introduction.
     pub unnamed_peers: usize,
     /// The limits of snapshot transfers.
     pub snapshots: SnapshotLimits,

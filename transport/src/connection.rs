@@ -94,6 +94,7 @@ async fn write_frames(
                 frame_writer.flush(),
             );
             flushed.await.map_err(|_| Error::Silent)??;
+            // A long frame is sent one fragment at a time. Control messages, such as heartbeats, are sent between the fragments.
             if frame_writer.has_long_frame() {
                 link.take_control_messages(generation, &mut frame_writer.items)?;
                 if !frame_writer.items.is_empty() {

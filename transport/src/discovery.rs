@@ -15,8 +15,8 @@
 //! only if the roster lists that node with its incarnation. The address of a third node may be outdated, so it is only used for
 //! another visit.
 //!
-//! Discovery needs no quorum. Otherwise it could deadlock: 1. all nodes move; 2. their new addresses must be committed to a Raft
-//! log; 3. the commit needs connections to those addresses.
+//! Discovery needs no quorum. Otherwise a cluster whose nodes have all moved would deadlock: committing the new addresses to a Raft
+//! log needs connections to those addresses.
 //!
 //! The visits repeat in rounds, at intervals that grow to 8 s, until the node has reached each peer in its address book. The first
 //! round tries the addresses in that book. Later rounds also try the *seeds*: further addresses that the application supplies, and

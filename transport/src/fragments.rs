@@ -1,8 +1,9 @@
-//! Cuts long frames into *fragments*, between which the frames of control messages may pass (protocol version 2.9).
+//! Splits long frames into *fragments*, so that heartbeats and other control messages can be sent in between (protocol version 2.9).
+//! A *frame* is a batch of Raft messages. Its *data messages* are those that may be large, such as appends.
 //!
-//! A frame is delivered only when it is complete. Without fragments, one large value would depose its leader:
+//! A frame is delivered only when it is complete. Without fragments, one large entry could cause elections:
 //!
-//! 1. The leader sends an entry of 1 MB to two followers, on a link of 10 Mbit/s.
+//! 1. The leader sends an entry of 1 MB to two followers, over a network of 10 Mbit/s.
 //! 2. Each frame takes 1.6 s, and the heartbeats of all groups wait behind it.
 //! 3. The followers elect other leaders.
 //!
@@ -27,12 +28,12 @@ use crate::frame::HEADER_BYTES;
 const MARKER: u32 = 2;
 /// Data messages travel in fragments if those of one frame exceed this size.
 pub(crate) const LONG_FRAME_BYTES: usize = 64 << 10;
-/// The size of a frame's first fragment, and of each one that follows a wait for the socket.
+/// The size of a frame's first fragment, and of each fragment after one that the socket did not accept at once.
 const MIN_BYTES: usize = 32 << 10;
 /// The largest fragment that a sender makes, and that a receiver accepts.
 const MAX_BYTES: usize = 1 << 20;
 
-/// The part of the long frames that a sender has not cut into fragments yet.
+/// The bytes of long frames that the sender has not put into fragments yet.
 #[derive(Debug, Default)]
 pub(crate) struct Fragmenter {
     pieces: VecDeque<Bytes>,
@@ -58,7 +59,7 @@ impl Fragmenter {
     }
 
     /// Appends the next fragment to `out`, if any bytes remain. The size doubles while the socket accepts each fragment at once, so
-    /// a fast link needs few system calls.
+    /// a fast network needs few system calls.
     pub fn take_fragment(&mut self, out: &mut VecDeque<Bytes>) {
         let size = (2 * self.previous_bytes).clamp(MIN_BYTES, MAX_BYTES);
         let mut missing = size.min(self.bytes);

@@ -29,8 +29,8 @@ const BASE_BUFFER_BYTES: usize = 64 << 10;
 const GROWTH_STEP_BYTES: usize = 256 << 10;
 /// The time limit for writing one frame, as a multiple of the setting `silence_timeout`. The limit for reading one is twice that.
 pub(crate) const FRAME_TIMEOUT_FACTOR: u32 = 4;
-/// Each received fragment extends the time limit of its frame, as a link of this rate would need. A slower peer loses its connection,
-/// so that it cannot hold the shared budget for ever.
+/// The minimum rate at which a long frame must arrive. Each fragment extends the frame's time limit by its transfer time at this rate.
+/// A slower peer loses its connection, so that it cannot hold the shared memory budget for ever.
 const MIN_BYTES_PER_MILLISECOND: u64 = 16;
 
 /// A reader that counts its completed reads. The count shows that the peer is alive, even while no frame completes.
@@ -56,6 +56,7 @@ impl AsyncRead for CountingReader<'_> {
 /// The received part of a long frame.
 struct LongFrame {
     bytes: BytesMut,
+    /// The reservations for `bytes` in the shared memory budget. Dropping them releases that memory.
     charges: Vec<Charge>,
     /// The time limit for the next fragment.
     deadline: Instant,
@@ -175,7 +176,7 @@ impl FrameReader<'_> {
             deadline: new_deadline,
         });
         long_frame.deadline += Duration::from_millis(bytes as u64 / MIN_BYTES_PER_MILLISECOND);
-        // The bytes that have not arrived yet are read in place.
+        // Buffered bytes are copied to the long frame. The rest of the fragment is read directly into it.
         let wanted_bytes = long_frame.bytes.len() + bytes;
         let buffered = self.buffer.split_to(bytes.min(self.buffer.len()));
         long_frame.bytes.extend_from_slice(&buffered);

@@ -25,7 +25,7 @@ use crate::stream::Writer;
 /// A block of log entries below this size is copied into its frame. That costs less than a separate buffer in the vectored write.
 const COPY_BELOW_BYTES: usize = 1 << 10;
 
-/// How a frame travels.
+/// Whether a frame is sent whole or in fragments.
 #[derive(Clone, Copy)]
 enum Fragmentation {
     Whole,
@@ -119,7 +119,8 @@ impl FrameWriter {
         self.items = items; // keeps the buffer's capacity
     }
 
-    /// Returns the position of the first data message, if the data messages must travel in fragments. They follow the control messages.
+    /// Returns the position of the first data message, if the data messages are large enough to need fragments. In `items`, all control
+    /// messages (such as heartbeats) precede the data messages (such as appends).
     fn start_of_long_data(&self, items: &[Item]) -> Option<usize> {
         self.fragmenter.as_ref()?;
         let first_data = items.partition_point(|item| Lane::of(&item.message) == Lane::Control);

@@ -5,8 +5,9 @@
 //!
 //! A link stores two kinds of address:
 //!
-//! - The *named* addresses are those that the memberships of this node's groups list for the peer ([`Links::name`]).
-//! - The *introduced* address comes from the peer's introduction (`Links::introduce`). It is dropped after one failed dial.
+//! - The *membership addresses* are those that the memberships of this node's Raft groups list for the peer. [`Links::name`] sets them,
+//!   and [`Links::named`] returns the peers that have any.
+//! - The *introduced address* comes from the peer's introduction. [`Links::introduce`] stores it, and one failed dial removes it.
 //!
 //! The dial task runs only while the link stores an address of either kind.
 //!
@@ -117,15 +118,15 @@ impl Links {
         unsent
     }
 
-    /// Sets the addresses that the memberships of this node's groups list for the peer `node`, and starts its dial task if necessary.
-    /// They replace the peer's earlier named addresses. A call for this node's own id is ignored.
+    /// Replaces the membership addresses of the peer `node`, and starts its dial task if necessary. A call for this node's own id is
+    /// ignored.
     pub fn name(self: &Arc<Self>, node: NodeId, addresses: Vec<PeerAddress>) {
         if node != self.common.config.node {
             self.update_addresses(self.by_peer.lock(), node, |link| link.name(addresses));
         }
     }
 
-    /// Removes the named addresses of a peer that has left all groups of this node.
+    /// Removes the membership addresses of a peer that has left all groups of this node.
     pub fn forget(&self, node: NodeId) {
         if let Some(link) = self.by_peer.lock().get(&node) {
             link.forget();
@@ -133,7 +134,7 @@ impl Links {
         self.remove_if_idle(node);
     }
 
-    /// Records the address from an introduction that the peer `node` has sent, and starts its dial task if necessary.
+    /// Handles an introduction received from the peer `node`: stores its address, and starts its dial task if necessary.
     ///
     /// # Errors
     /// The peer has no link yet, and the number of links with only an introduced address has reached `Config::introduced_peers`.
@@ -149,8 +150,9 @@ impl Links {
         Ok(())
     }
 
-    /// Calls `update` on the link of `node`, which is created if necessary. Starts the link's dial task if `update` returns
-    /// `Seek::Begin`. The caller passes the lock, so that a limit that it has checked still holds when the link is created.
+    /// Calls `update` on the link of `node`, which is created if necessary. Starts the link's dial task if `update` requests that.
+    ///
+    /// The caller passes the lock, so that a limit that it has checked still holds when the link is created.
     fn update_addresses(
         self: &Arc<Self>,
         mut links: MutexGuard<'_, BTreeMap<NodeId, Arc<Link>>>,
@@ -203,7 +205,7 @@ impl Links {
             .collect()
     }
 
-    /// Returns the number of frames received from each connected peer. A rising number shows that the peer is alive. Peers of older
+    /// Returns the number of socket reads for each connected peer. A rising number shows that the peer is alive. Peers of older
     /// versions are omitted, because they ping too rarely for that check.
     pub(crate) fn liveness_counters(&self) -> BTreeMap<NodeId, u64> {
         let links = self.by_peer.lock();
@@ -213,8 +215,8 @@ impl Links {
         liveness_counters.collect()
     }
 
-    /// Returns the peers that have a named address, that is, the members of this node's groups. Each comes with its best address,
-    /// which may have another source: the current connection, the address book or an introduction.
+    /// Returns the peers that are members of this node's groups, each with the first address to try. That address need not be a
+    /// membership address: it may come from the current connection, the address book or an introduction.
     pub fn named(&self) -> BTreeMap<NodeId, PeerAddress> {
         let links = self.by_peer.lock();
         let members = links.iter().filter(|(_, link)| link.is_named());
@@ -226,7 +228,8 @@ impl Links {
     /// Serves an incoming connection for Raft messages until it ends. `reached` holds the peer's address, and how this node learned it.
     ///
     /// # Errors
-    /// The peer has no link yet, and the number of links without a stored address has reached `Config::unnamed_peers`.
+    /// The peer has no link yet, and too many links have neither a membership address nor an introduced address. The setting
+    /// `Config::unnamed_peers` is the limit.
     pub async fn serve(
         &self,
         node: NodeId,
@@ -299,7 +302,7 @@ async fn dial_forever(link: &Link) {
 /// Returns the address at which a successful dial has reached the peer. `address` is the one that the link has supplied for that dial.
 ///
 /// A dial tries the address book first. If the book has another address for the peer, this function assumes that the book's address
-/// has worked. It returns that address as `Reached::Told`, which leaves the link's own addresses unchanged.
+/// has worked. The result is then `Reached::Told`, the variant for an address from outside the link, which the link does not store.
 fn reached_by_dial(link: &Link, address: PeerAddress) -> Reached {
     match link.common.admission.address_book.best(link.node) {
         Some(in_book) if in_book != address => Reached::Told(in_book),

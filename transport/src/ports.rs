@@ -78,7 +78,7 @@ impl PeerPorts {
     }
 }
 
-/// Chooses the scheme of each outgoing connection.
+/// Chooses the scheme (TLS or plaintext) of each outgoing connection.
 #[derive(Default)]
 pub(crate) struct SchemeSelector {
     pub ports: PeerPorts,

@@ -10,7 +10,7 @@
 //! overtakes the data lane, even within a long frame (`fragments.rs`). A single lane would allow this sequence:
 //!
 //! 1. Eight groups catch up, and 64 MiB of appends are queued.
-//! 2. A link of 100 Mbit/s needs 5 s for them.
+//! 2. A network of 100 Mbit/s needs 5 s for them.
 //! 3. The heartbeats behind them arrive too late, and every group that this node leads elects another leader.
 //!
 //! Raft tolerates reordered messages as it tolerates lost ones. The queue nevertheless keeps each group's appends in order. A follower

@@ -60,7 +60,7 @@ impl Secret {
     /// Returns the HMAC for the proof of `prover`. The prover finalises it, and the other end verifies the received proof with it.
     fn proof(&self, prover: Prover, transcript: &Transcript) -> Hmac<Sha256> {
         let hmac = Hmac::<Sha256>::new_from_slice(&self.0);
-        let mut hmac = hmac.expect("a key of any length is one");
+        let mut hmac = hmac.expect("HMAC accepts a key of any length");
         hmac.update(match prover {
             Prover::Dialler => b"multiraft dialler ",
             Prover::Acceptor => b"multiraft acceptor",

@@ -78,7 +78,8 @@ impl Stream {
         };
         // `rustls` requires a server name, but this one is neither sent nor checked. The peer's identity is checked after the TLS
         // handshake: its host by `check_dialled` below, or its node id by `check_identity`.
-        let placeholder_name = ServerName::try_from("multiraft").expect("a name");
+        let placeholder_name =
+            ServerName::try_from("multiraft").expect("the literal is a valid DNS name");
         let tls_config = certificates.current(); // built from the latest reload of the certificate files
         let stream = BufReader::with_capacity(READ_BYTES, stream);
         // A node may have separate certificates for outgoing connections (`dialling`). They take precedence over its main ones.

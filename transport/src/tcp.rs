@@ -69,7 +69,7 @@ pub struct TcpTransport {
 /// The state that the transport shares with the tasks that serve incoming connections.
 struct Shared {
     /// The configuration, credentials, metrics and admission rules, which all kinds of connection use. `common.admission` also holds the
-    /// state for reaching peers: the address book and the dialler.
+    /// state for reaching peers, such as the address book.
     common: Arc<Common>,
     /// The links to all peers. This field also owns the transport's background tasks, so `links.spawn` starts tasks of all kinds.
     links: Arc<Links>,

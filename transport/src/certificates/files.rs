@@ -159,6 +159,6 @@ impl CertificateFiles {
 pub(super) enum CrlSource {
     /// The lists were just read from their file. At least one must be from a trusted CA.
     File,
-    /// The lists are those in use, because only other files are reloaded. They are accepted even if none is from a trusted CA any more.
+    /// The lists are those in use, because this reload skips the CRL file. They are accepted even if none is from a trusted CA any more.
     InUse,
 }

@@ -170,7 +170,7 @@ async fn dial_address(
             run_as_dialler(common, expected, stream, kind).await
         })
     };
-    // `admission.scheme_selector` chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
+    // The selector chooses between TLS and plain TCP, and passes the matching credentials to `connect`.
     common
         .admission
         .scheme_selector

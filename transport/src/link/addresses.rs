@@ -9,13 +9,14 @@
 //! |---|---|---|
 //! | The node's **address book** | The last known address of each registered node of the cluster. A dial tries it first. | No |
 //! | An **introduced** address | The address in the peer's introduction. | Yes |
-//! | The **named** addresses | The addresses that the memberships of this node's groups list for the peer. | Yes |
+//! | The **membership** addresses | The addresses that the memberships of this node's groups list for the peer. | Yes |
 
 use multiraft_engine::traits::PeerAddress;
 
 use super::{Link, State};
 
-/// Whether the caller must start the link's dial task. The methods that give a link an address return this value.
+/// Whether the caller must start the link's dial task, which seeks a connection to the peer. The methods that give a link an address
+/// return this value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "without the task nobody dials"]
 pub enum Seek {
@@ -26,12 +27,12 @@ pub enum Seek {
 }
 
 impl Link {
-    /// Replaces the peer's named addresses.
+    /// Replaces the peer's membership addresses.
     pub fn name(&self, addresses: Vec<PeerAddress>) -> Seek {
         self.update_addresses(|state| state.addresses.name(addresses))
     }
 
-    /// Removes the named addresses, because the peer has left all groups of this node.
+    /// Removes the membership addresses, because the peer has left all groups of this node.
     pub fn forget(&self) {
         self.state.lock().addresses.name(Vec::new());
     }
@@ -67,12 +68,12 @@ impl Link {
         self.state.lock().addresses.is_only_introduced()
     }
 
-    /// Whether the peer has a named address. An introduced address does not count, because any node can send an introduction.
+    /// Whether the peer has a membership address. An introduced address does not count, because any node can send an introduction.
     pub fn is_named(&self) -> bool {
         self.state.lock().addresses.is_named()
     }
 
-    /// Whether the link has neither a named nor an introduced address. Such a link usually exists because the peer has dialled.
+    /// Whether the link has neither a membership address nor an introduced one. Such a link usually exists because the peer has dialled.
     pub fn lacks_address(&self) -> bool {
         self.state.lock().addresses.next().is_none()
     }

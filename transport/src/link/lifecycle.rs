@@ -29,7 +29,7 @@ use crate::queue::Queue;
 pub enum Reached {
     /// This node dialled one of the link's stored addresses, and the peer responded. The link tries that address first next time.
     Dialled(PeerAddress),
-    /// The address has a source outside the link, so the link's stored addresses do not change. There are two cases:
+    /// The peer or the address book has supplied the address, so the link's stored addresses do not change. There are two cases:
     ///
     /// - The peer dialled, and announced the address in its handshake.
     /// - This node dialled, and the address came from the node-wide address book.

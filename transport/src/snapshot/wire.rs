@@ -274,7 +274,7 @@ pub fn encode_chunk(
     reason = "it encodes this node's own data"
 )]
 fn finish_frame(mut out: BytesMut, kind: u8) -> Bytes {
-    let body_bytes = u32::try_from(out.len() - HEADER_BYTES).expect("a few MiB at most");
+    let body_bytes = u32::try_from(out.len() - HEADER_BYTES).expect("a frame is far below 4 GiB");
     out[4..8].copy_from_slice(&body_bytes.to_le_bytes());
     out[8] = kind;
     let crc = crc32fast::hash(&out[4..]);

@@ -149,8 +149,7 @@ pub(super) async fn offer_standbys(shared: Arc<Shared>) {
         while let Some(Ok(peer)) = tasks.try_join_next() {
             peers_with_task.remove(&peer);
         }
-        // `named` returns the members of this node's groups. Each pass tests `are_standbys_enabled` again, because standbys can become
-        // enabled while the node runs.
+        // `named` returns the members of this node's groups. Standbys can become enabled while the node runs, so each pass checks that.
         let member_links = shared
             .links
             .named()

@@ -29,9 +29,9 @@ impl Transport for TcpTransport {
         self.shared.links.send_deferring(envelopes, Some(may_defer))
     }
 
-    // After a node has lost its disk, its groups still list it as a member, at `address`. This method returns whether the node may
-    // replace that member. That is safe only if no other process with the same node id (a *twin*) runs there. `is_join_requested` is true
-    // if an operator has told the node to join.
+    // A node that has lost its disk is still listed in its groups, as a member at `address`. This method returns whether the node may
+    // replace that member. The replacement is safe only if no other process with the same node id (a *twin*) runs there.
+    // `is_join_requested` is true if an operator has told the node to join.
     fn may_displace(&self, address: &PeerAddress, is_join_requested: bool) -> bool {
         twin::is_ruled_out(
             &self.shared.common,
@@ -53,7 +53,7 @@ impl Transport for TcpTransport {
 
     fn set_peer(&self, node: NodeId, addresses: Vec<PeerAddress>) {
         let ports = &self.shared.common.admission.scheme_selector.ports;
-        // `with_aliases` adds the configured alternatives of each address. `name` records the list as the peer's addresses.
+        // `with_aliases` adds the configured alternatives of each address. `name` stores the list in the peer's link.
         let dial_addresses = ports.with_aliases(addresses);
         self.shared.links.name(node, dial_addresses);
     }

@@ -4,7 +4,7 @@
 //!
 //! 1. [`SendingSnapshot::next_chunk`] selects the chunk.
 //! 2. [`ChunkRead::run`] reads it from the file.
-//! 3. [`SendingSnapshot::leave`] marks it as sent (the chunk *leaves* this node), and returns the frame to write.
+//! 3. [`SendingSnapshot::leave`] marks it as sent, and returns the frame to write.
 
 use std::io;
 use std::sync::Arc;
@@ -69,7 +69,7 @@ impl SendingSnapshot {
         Some(ChunkRead {
             file: Arc::clone(&self.file),
             offset: next,
-            bytes: usize::try_from(bytes).expect("at most chunk_bytes"),
+            bytes: usize::try_from(bytes).expect("bounded by chunk_bytes"),
         })
     }
 
