@@ -120,13 +120,13 @@ impl Group {
         let snapshot_request = |min_index| {
             Rpc::AppendEntriesResponse(AppendResponse::StateMissing { from: min_index })
         };
-        // `barrier_state` exists for as long as the replica is joining. Its `entry` is the barrier's term and index, which is `None`
+        // `barrier_state` exists for as long as the replica is joining. Its `position` is the barrier's term and index, which is `None`
         // until the group has responded.
         let Some(barrier_state) = self.lifecycle.barrier() else {
             let min_index = self.log.state_floor().max(Index(1));
             return self.send(leader, snapshot_request(min_index));
         };
-        let is_barrier_known = barrier_state.entry.is_some();
+        let is_barrier_known = barrier_state.position.is_some();
         if !is_barrier_known {
             return self.request_barrier([leader]);
         }
@@ -153,7 +153,7 @@ impl Group {
         if let Some(barrier_state) = self.lifecycle.barrier_mut()
             && !barrier_state.is_covered_by(&snapshot)
         {
-            let is_barrier_known = barrier_state.entry.is_some();
+            let is_barrier_known = barrier_state.position.is_some();
             if is_barrier_known {
                 // The snapshot is too old. Recording it makes the next request ask for a newer one.
                 barrier_state.declined = barrier_state.declined.max(Some((term, snapshot.index)));

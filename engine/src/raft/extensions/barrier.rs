@@ -70,17 +70,17 @@ pub(in crate::raft) struct Barrier {
     /// The random number in this replica's requests. A response with another number may be meant for an earlier replica.
     pub nonce: u64,
     /// The barrier's term and index, once a response has arrived. The pair need not identify a log entry.
-    pub entry: Option<(Term, Index)>,
+    pub position: Option<(Term, Index)>,
     /// The newest snapshot that this replica has declined because it ends before the barrier, as `(sender's term, snapshot's index)`.
     /// The next snapshot request in that term asks for a later snapshot.
     pub declined: Option<(Term, Index)>,
 }
 
 impl Barrier {
-    pub(in crate::raft) fn new(nonce: u64, entry: Option<(Term, Index)>) -> Self {
+    pub(in crate::raft) fn new(nonce: u64, position: Option<(Term, Index)>) -> Self {
         Self {
             nonce,
-            entry,
+            position,
             declined: None,
         }
     }
@@ -101,7 +101,7 @@ impl Barrier {
         let is_covered = |(barrier_term, barrier_index)| {
             snapshot.index >= barrier_index || snapshot.term > barrier_term
         };
-        self.entry.is_some_and(is_covered)
+        self.position.is_some_and(is_covered)
     }
 }
 
@@ -125,7 +125,7 @@ impl Membership {
 impl Group {
     /// Returns the barrier of a joining or quarantined replica, once it has one.
     pub(in crate::raft) fn barrier(&self) -> Option<(Term, Index)> {
-        self.lifecycle.barrier()?.entry
+        self.lifecycle.barrier()?.position
     }
 
     /// Returns the barrier if it must survive a restart, which applies only to a witness.
@@ -157,9 +157,9 @@ impl Group {
         };
         // Each response is a safe barrier, and the lowest is kept, because it refuses the fewest candidates. For example, the change at
         // index 20 has added this replica. A barrier at index 25 would refuse each candidate whose last change is the one at index 20.
-        let is_lowest = barrier.entry.is_none_or(|(_, current)| index < current);
+        let is_lowest = barrier.position.is_none_or(|(_, current)| index < current);
         if is_lowest {
-            barrier.entry = Some((term, index));
+            barrier.position = Some((term, index));
         }
         if let Some(quarantine) = self.lifecycle.quarantine_mut() {
             quarantine.on_barrier_index(index); // A quarantine also tracks the highest index, so it is told of each response.

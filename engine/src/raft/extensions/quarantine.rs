@@ -73,9 +73,9 @@ impl Group {
             rejoin_as: member.map(|(_, member)| member.clone()),
             ..Quarantine::default()
         };
-        // The barrier's term and index (`entry`) are not known yet. The nonce identifies the responses to this replica's requests.
+        // The barrier's term and index are not known yet. The nonce identifies the responses to this replica's requests.
         let nonce = self.rng.random();
-        let barrier = Barrier::new(nonce, /* entry */ None);
+        let barrier = Barrier::new(nonce, /* position */ None);
         self.lifecycle.await_membership(barrier, Some(quarantine)); // The quarantine begins here.
         // The replica's own membership may be outdated, so its requests also go to the members that the leader has reported.
         self.add_contacts(reported.configuration().all());
