@@ -42,10 +42,11 @@ use crate::block::EntryKind;
 use crate::small_queue::SmallQueue;
 use crate::types::{Index, NodeId};
 
-/// The time for which appends to witnesses wait for a slow voter with data. The actual wait is between one and two times this value.
+/// The interval between two samples of the log's last index (`Leader::recent_last_indexes`). Appends to witnesses wait for a slow voter
+/// with data for between one and two intervals.
 ///
 /// A witness stores no payload, so it cannot pass an entry on. The leader therefore sends each entry to the voters with data first.
-pub(super) const WITNESS_DELAY_TICKS: u64 = 2;
+pub(super) const LAST_INDEX_SAMPLE_TICKS: u64 = 2;
 
 /// The volatile state of a leader (Raft Figure 2). Each election starts with a new one.
 #[derive(Debug)]
@@ -59,7 +60,7 @@ pub struct Leader {
     /// The incarnations that peers have reported, but that the membership does not record yet. An incarnation is the random id of a
     /// node's data directory, which reveals a wiped disk.
     pub(super) unrecorded_incarnations: LiteMap<NodeId, u64>,
-    /// Two samples of the log's last index, the older one first. A sample is taken every [`WITNESS_DELAY_TICKS`] ticks. Appends to
+    /// Two samples of the log's last index, the older one first. A sample is taken every [`LAST_INDEX_SAMPLE_TICKS`] ticks. Appends to
     /// witnesses stop waiting for a voter whose log has not reached the older sample.
     pub(super) recent_last_indexes: [Index; 2],
     /// The catch-up rounds of the nodes that have asked to become voters (thesis §4.2.1).
@@ -74,7 +75,7 @@ pub struct Leader {
     pub(super) transferee: Option<NodeId>,
     /// Equal to `transferee` if the target has requested the transfer itself, in order to spread the leaders over the nodes. Only the
     /// preferred leader and the node in `offered_to` may make that request.
-    pub(super) preferred_transferee: Option<NodeId>,
+    pub(super) requesting_transferee: Option<NodeId>,
     /// The voter that was offered the leadership, because this node leads too many groups. It accepts by requesting a transfer.
     pub(super) offered_to: Option<NodeId>,
     /// Whether the log has a change that removes or demotes this leader. The leader then appends nothing more. Otherwise:
@@ -175,7 +176,7 @@ impl Group {
             pending_conf_change: last.next(),
             survivors: None,
             transferee: None,
-            preferred_transferee: None,
+            requesting_transferee: None,
             offered_to: None,
             is_leaving: false,
             timeout_now_due: false,

@@ -280,7 +280,7 @@ impl Group {
         // - Its target has requested the transfer itself, and the new membership prefers another leader. Each group prefers one voter
         //   (`first_candidate`), so that leaders spread evenly over the nodes.
         let preferred = self.membership.first_candidate(self.id.0);
-        let is_requested_by_target = leader.preferred_transferee.is_some();
+        let is_requested_by_target = leader.requesting_transferee.is_some();
         (leader.transferee).take_if(|to| {
             let has_lost_vote = !self.configuration.votes(*to);
             has_lost_vote || (is_requested_by_target && preferred != Some(*to))

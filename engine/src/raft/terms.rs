@@ -116,7 +116,7 @@ impl Group {
             return;
         }
         // The candidate of a quorum recovery is refused if it may lack a committed entry of this replica.
-        if self.is_recovery_from_stale_log(sender, &rpc) {
+        if self.must_refuse_unchecked_recovery(sender, &rpc) {
             return self.refuse_recovery(sender, &rpc);
         }
         if rpc.scope() == Scope::AnyTerm || self.check_term(from, term, &rpc) {

@@ -37,9 +37,9 @@ impl Group {
                 if previous_transferee == Some(to) {
                     return; // this transfer is already in progress
                 }
-                // `preferred_transferee` is set only for a transfer that the transferee itself has requested. In that case,
+                // `requesting_transferee` is set only for a transfer that the transferee itself has requested. In that case,
                 // `on_leadership_request` sets it after this call.
-                leader.preferred_transferee = None;
+                leader.requesting_transferee = None;
                 self.election.elapsed = 0; // on a leader, this counter also times the transfer
                 if peer.matched == last {
                     leader.timeout_now_due = true;

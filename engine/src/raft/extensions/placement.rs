@@ -14,7 +14,7 @@
 
 use rand::seq::IndexedRandom;
 
-use crate::raft::leader::WITNESS_DELAY_TICKS;
+use crate::raft::leader::LAST_INDEX_SAMPLE_TICKS;
 #[expect(unused_imports, reason = "for the documentation")]
 use crate::raft::membership::Membership;
 use crate::raft::progress::Progress;
@@ -100,9 +100,8 @@ impl Group {
             return;
         };
         let commit = self.log.commit();
-        // `recent_last_indexes` holds the two latest samples of the log's last index. A sample is taken every `WITNESS_DELAY_TICKS`, an
-        // interval whose name is unrelated to placement.
-        let has_both_samples = leader.ticks >= 2 * WITNESS_DELAY_TICKS;
+        // `recent_last_indexes` holds the two latest samples of the log's last index.
+        let has_both_samples = leader.ticks >= 2 * LAST_INDEX_SAMPLE_TICKS;
         let [older_last_index, _] = leader.recent_last_indexes;
         // Under constant writes, a peer may never get near the commit index. It therefore also counts as caught up if it holds
         // `older_last_index`, the end of the log a few ticks ago.
@@ -117,9 +116,8 @@ impl Group {
         }
         self.on_transfer(from);
         if let Role::Leader(leader) = &mut self.role {
-            // `preferred_transferee` marks the transfer as one for placement, so this replica may request the leadership back later.
-            // Despite the name, the field is also set for a voter that has accepted an offer.
-            leader.preferred_transferee = Some(from);
+            // `requesting_transferee` marks the transfer as one for placement, so this replica may request the leadership back later.
+            leader.requesting_transferee = Some(from);
             leader.offered_to = None;
         }
     }

@@ -37,10 +37,10 @@ impl Group {
         };
         // A replica may ask for the leadership in order to spread the leaders over the nodes. That request must not undo a transfer, so the
         // replica records the term of the transfer in `transferred_away_in`. Two kinds of transfer are not recorded:
-        // - The target has made such a request itself (`preferred_transferee` is set).
+        // - The target has made such a request itself (`requesting_transferee` is set).
         // - This replica has had to give up the leadership, because it cannot apply entries.
         let is_transfer = leader.timeout_now_sent && leader.transferee.is_some();
-        let has_transferred_leadership = is_transfer && leader.preferred_transferee.is_none();
+        let has_transferred_leadership = is_transfer && leader.requesting_transferee.is_none();
         self.election.has_unplanned_step_down = !is_transfer;
         for reader in leader.reads.take_all() {
             self.respond_to_read(reader, Err(Refusal::NoLeader));

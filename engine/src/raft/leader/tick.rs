@@ -3,7 +3,7 @@
 //! An operator can force a **quorum recovery** of a group that has lost its quorum. The leader then removes the lost members one by
 //! one, and meanwhile commits with the agreement of all remaining members, the **survivors**.
 
-use super::WITNESS_DELAY_TICKS;
+use super::LAST_INDEX_SAMPLE_TICKS;
 use crate::raft::{Group, Role};
 
 impl Group {
@@ -43,7 +43,7 @@ impl Group {
         // A witness (a voter that stores only entry headers) is sent an entry only after the voters with data have it. A lagging voter
         // must not delay the witness for long. The leader therefore samples its last index periodically, and keeps the two newest
         // samples. With the samples 90 and 100, for example, a witness no longer waits for a voter that lacks entry 90.
-        if leader.ticks.is_multiple_of(WITNESS_DELAY_TICKS) {
+        if leader.ticks.is_multiple_of(LAST_INDEX_SAMPLE_TICKS) {
             // After this new sample, another voter may count as lagging. The leader therefore tries again to send to the witnesses.
             let [_, newer_sample] = leader.recent_last_indexes;
             leader.recent_last_indexes = [newer_sample, self.log.last()];

@@ -40,9 +40,10 @@ impl<P, R> Shard<P, R> {
         // cancelled join. Its membership is then the list that the join's caller supplied, which the group never committed. The peer's
         // absence from that list does not prove a removal.
         let members = &membership.members;
-        let is_uncommitted = members.len() > 1 && members.contains_key(&self.turn.config.node);
+        let may_be_from_cancelled_join =
+            members.len() > 1 && members.contains_key(&self.turn.config.node);
         if is_membership_request
-            && !is_uncommitted
+            && !may_be_from_cancelled_join
             && !membership.configuration().contains(envelope.from)
         {
             let notice = Rpc::RemovalNotice(Report {

@@ -200,7 +200,11 @@ impl Group {
             |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
         let mut refused: Vec<_> = deferred.extract_if(.., is_dropped).collect();
         refused.extend(deferred.extract_if(.., |message| {
-            self.is_recovery_beyond_summary(message.sender, &message.rpc, theirs.last_term())
+            self.recovery_may_lose_committed_entries(
+                message.sender,
+                &message.rpc,
+                theirs.last_term(),
+            )
         }));
         for dropped in refused {
             self.refuse_recovery(dropped.sender, &dropped.rpc); // Only the pre-vote of a quorum recovery gets a response.

@@ -23,7 +23,7 @@ use crate::raft::{Group, Joins, Role};
 use crate::types::Index;
 
 /// Election timeouts between two requests for the peers' membership, while a replica's own incarnation is not recorded.
-const UNRECORDED_TIMEOUTS: u32 = 2;
+const INCARNATION_CHECK_TIMEOUTS: u32 = 2;
 
 impl Group {
     /// Returns the newest reported membership, if it shows that this replica is uncounted. A report that is older than the replica's own
@@ -110,7 +110,7 @@ impl Group {
         let period = if self.report_of_other_incarnation().is_some() {
             (election_ticks / 3).max(1) // An uncounted replica asks often, because it may need a quorum's removal notices to rejoin.
         } else if self.leader.is_some() && !self.is_own_incarnation_recorded() {
-            UNRECORDED_TIMEOUTS * election_ticks
+            INCARNATION_CHECK_TIMEOUTS * election_ticks
         } else {
             return false;
         };

@@ -43,9 +43,13 @@ fn recovery_request(sender: Sender, rpc: &Rpc) -> Option<VoteRequest> {
 
 impl Group {
     /// Whether this replica must refuse the candidate of a recovery, whose history cannot be checked.
-    pub(in crate::raft) fn is_recovery_from_stale_log(&self, sender: Sender, rpc: &Rpc) -> bool {
+    pub(in crate::raft) fn must_refuse_unchecked_recovery(
+        &self,
+        sender: Sender,
+        rpc: &Rpc,
+    ) -> bool {
         let is_history_checked = self.incarnation != 0 && sender.incarnation != 0;
-        !is_history_checked && self.is_recovery_beyond_summary(sender, rpc, Term::ZERO)
+        !is_history_checked && self.recovery_may_lose_committed_entries(sender, rpc, Term::ZERO)
     }
 
     /// Whether the candidate of a recovery may lack a committed entry, although the summary of its log up to `summarized_term` shows no
@@ -54,7 +58,7 @@ impl Group {
     /// The doubt arises if the candidate's last term lies strictly between this replica's last term and its current term. In the example
     /// above, A's last term (2) lies between B's last term (1) and B's current term (3). A's log comes from the leader of term 2, which
     /// may have lacked entries that were committed later. A leader of term 3 or later had all of B's committed entries (Raft §5.4.3).
-    pub(in crate::raft) fn is_recovery_beyond_summary(
+    pub(in crate::raft) fn recovery_may_lose_committed_entries(
         &self,
         sender: Sender,
         rpc: &Rpc,
@@ -63,11 +67,14 @@ impl Group {
         let Some(request) = recovery_request(sender, rpc) else {
             return false;
         };
-        let is_history_checked = request.last_term <= summarized_term;
+        let is_whole_log_summarized = request.last_term <= summarized_term;
         let has_voted = self.term() == sender.term && self.hard_state.vote == Some(sender.node);
         let ends_in_skipped_term =
             self.log.last_term() < request.last_term && request.last_term < self.term();
-        ends_in_skipped_term && self.log.commit() > Index::ZERO && !is_history_checked && !has_voted
+        ends_in_skipped_term
+            && self.log.commit() > Index::ZERO
+            && !is_whole_log_summarized
+            && !has_voted
     }
 
     /// Refuses a recovery: sends a refusal for a pre-vote, and ignores a vote request.
