@@ -14,8 +14,9 @@
 //!
 //! These additions to the Raft paper appear below:
 //!
-//! - A *joining* replica is a new member that has not received the group's state yet. It first asks the group for its last committed
-//!   entry, the *barrier*, and votes only for candidates that have this entry.
+//! - A *joining* replica is a new member that has not received the group's state yet. It first asks the group for a *barrier*: a term
+//!   and a log index, normally the leader's term and commit index. The replica refuses any candidate whose log or applied configuration
+//!   is older than the barrier (`extensions/barrier.rs`).
 //! - A *quorum recovery* lets an operator restart a group that has lost its quorum, with only the members that remain (the
 //!   *survivors*).
 //! - With lease reads, each response to the leader is a *promise*: the follower grants no vote during the next election timeout.

@@ -56,6 +56,9 @@ pub(crate) enum Phase {
     Joining,
     /// The node's disk was wiped, so the replica counts for no quorum, and must join again. The group detects the wipe because it
     /// records each member's *incarnation*: the random id of the node's data directory, which a wipe changes.
+    ///
+    /// The phase begins only when a peer reports the other incarnation. If just the replica's own membership records it, the phase stays
+    /// as it is, but the same limits on votes and campaigns apply (`Group::group_has_other_incarnation`).
     Uncounted,
     /// The state machine cannot apply the next entry.
     Halted,
@@ -87,7 +90,8 @@ pub(crate) struct Rights {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Votes {
     Never,
-    /// Only a candidate whose log and applied configuration both reach the replica's barrier ([`super::extensions::barrier`]).
+    /// Only a candidate whose log is at least as up to date as the replica's barrier, and whose last applied configuration change is at
+    /// or after the barrier's index ([`super::extensions::barrier`]).
     FromBarrier,
     /// Only a candidate that has applied a newer configuration than the one that records another incarnation of this node
     /// ([`Group::own_incarnation_may_vote`]).

@@ -21,9 +21,15 @@
 //!
 //! | A joining replica | Without a barrier | With a barrier |
 //! |---|---|---|
-//! | Grants a vote or a pre-vote | Never | If the candidate's log and its last applied configuration change both reach the barrier |
+//! | Grants a vote or a pre-vote | Never | If the candidate passes both tests below |
 //! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
 //! | Installs a snapshot | Never | If the snapshot reaches the barrier's index, or has a later term |
+//!
+//! A candidate must pass two tests:
+//!
+//! - The index of its last applied configuration change is at least the barrier's index (`accepts_candidate_configuration`).
+//! - Its log is at least as up to date as a log that ends at the barrier's term and index. The terms are compared first, and the indexes
+//!   only if the terms are equal (`is_candidate_up_to_date`, Raft §5.4.1).
 //!
 //! In step 4, suppose that K's last applied configuration change is at index 5, and that J's barrier is at index 20. J then refuses K.
 //!
@@ -32,6 +38,14 @@
 //! Some groups have no quorum that excludes J, for example one that grows from {L} to {L, J}. A voter that is part of every quorum, here
 //! L, then responds on its own. This **unconfirmed barrier** has the index of L's last applied configuration change, and the term of
 //! L's last committed entry.
+//!
+//! An unconfirmed barrier may precede entries that are already committed. It is safe because L has all those entries, and J votes only
+//! for a candidate that has applied L's configuration or a later one. That leaves two cases:
+//!
+//! - The candidate's configuration was in L's log when L responded. Each quorum of such a configuration includes L, and L refuses its
+//!   vote to a candidate that lacks those entries.
+//! - The candidate's configuration was committed after L responded. That change follows those entries in the log, so the candidate
+//!   has them.
 //!
 //! This file has the joining replica's side. The submodules have the side of the other members:
 //!

@@ -11,6 +11,8 @@
 //! incarnation's responses, and votes only for that incarnation. Incarnation 0 means that a node has none, and disables the checks.
 //!
 //! A replica is **uncounted** if its group has recorded another incarnation of its node. Its votes and acknowledgements do not count.
+//! The replica can find that record in its own applied membership, or in a membership that a peer reports. Either one stops its campaigns
+//! and restricts its votes. Only a peer's report also puts it into `Phase::Uncounted`, in which it stops serving and joins again.
 //!
 //! The protection has a known gap: until a replica has applied that configuration change, it accepts a wiped node as the original
 //! member. `docs/internals/membership.md` lists the cases.
@@ -93,6 +95,8 @@ impl Group {
     }
 
     /// Whether this replica is uncounted: the applied membership, or one that a peer has reported, has another incarnation of this node.
+    ///
+    /// `Phase::Uncounted` is narrower, because it requires the peer's report (`report_of_other_incarnation`).
     pub(in crate::raft) fn group_has_other_incarnation(&self) -> bool {
         self.membership
             .has_other_incarnation(self.node, self.incarnation)

@@ -38,8 +38,9 @@ use crate::types::{Index, NodeId, Term};
 
 /// The number of rounds between two proposals of the removal, once a removal notice has arrived. Until then, each round has a proposal.
 ///
-/// The proposals continue after a notice, because the group may have added the node again since. Without another removal, the
-/// remaining members would then never send their notices.
+/// The proposals continue after a notice, because the leader may add the node again before a quorum has sent notices. A quarantined
+/// replica never asks for that, but a delayed `Join` from before the quarantine can cause it, and so can a configuration change that the
+/// application proposes. Without another removal, the remaining members would then never send their notices.
 const ROUNDS_PER_PROPOSAL: u32 = 4;
 
 /// The state of a quarantined replica.
@@ -161,7 +162,7 @@ impl Group {
         let Some(to) = self.next_recipient(leader, &peers) else {
             return;
         };
-        let quarantine = self.lifecycle.quarantine_mut().expect("looked at above");
+        let quarantine = self.lifecycle.quarantine_mut().expect("is quarantined");
         let round = quarantine.rounds;
         quarantine.rounds += 1;
         let is_periodic_proposal_due = round.is_multiple_of(ROUNDS_PER_PROPOSAL);

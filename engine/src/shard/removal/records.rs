@@ -39,6 +39,9 @@ impl<P, R> Shard<P, R> {
         // A committed removal leaves a record that omits this node. A record that lists this node and others may instead come from a
         // cancelled join. Its membership is then the list that the join's caller supplied, which the group never committed. The peer's
         // absence from that list does not prove a removal.
+        //
+        // A record that lists only this node cannot come from a join, because `check_join` refuses such a list. This node was then the
+        // group's only member, so the peer's absence does show its removal.
         let members = &membership.members;
         let may_be_from_cancelled_join =
             members.len() > 1 && members.contains_key(&self.turn.config.node);

@@ -13,6 +13,8 @@
 //!
 //! - The barrier's index is the index of A's last applied configuration change.
 //! - The barrier's term is the term of A's last committed entry.
+//!
+//! The parent module explains why this barrier is safe, although it may precede committed entries.
 
 use crate::raft::membership::Configuration;
 use crate::raft::quorum::{VoteResult, majority_vote};
@@ -52,12 +54,13 @@ impl Group {
     /// 3. This replica returns, and issues a barrier that precedes those entries.
     fn issue_barrier_without_quorum(&mut self, to: NodeId, nonce: u64) -> bool {
         // This replica must be sure that it has lost no entries. A member that was wiped and bootstrapped again has the initial
-        // membership, at index 0, and may have received the first entries again. Only the record of its own data directory is proof.
+        // membership, at index 0, and may have received the first entries again. The only proof is therefore a later membership that
+        // records the id of this node's current data directory (its incarnation).
         let is_proven_member = self.membership.index > Index::ZERO
             && !self.must_join()
             && self.is_own_incarnation_recorded();
         let may_issue = is_proven_member
-            // The group must not know this node with another data directory (incarnation), which may have held further entries.
+            // The group must not have recorded another incarnation of this node, because that one may have held further entries.
             && !self.group_has_other_incarnation()
             && self.configuration.votes(to)
             && self.configuration.is_in_every_quorum(self.node)

@@ -194,11 +194,12 @@ impl Group {
         mut deferred: Vec<Incoming>,
     ) {
         // A candidate that could win this replica's vote is checked like a leader, with its uncommitted entries. Its vote request is
-        // dropped if its log contradicts a committed entry of this replica. Within one history, it could not win (Raft §5.4.1).
+        // dropped if its log contradicts a committed entry of this replica. In a single history, it could not win anyway (Raft §5.4.1).
         let would_contradict = || theirs.as_leader_if_electable_by(own).contradicts(own);
         let is_dropped =
             |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
         let mut refused: Vec<_> = deferred.extract_if(.., is_dropped).collect();
+        // The request of a quorum recovery is also dropped if the summary is too old to show that the recovery keeps all committed entries.
         refused.extend(deferred.extract_if(.., |message| {
             self.recovery_may_lose_committed_entries(
                 message.sender,

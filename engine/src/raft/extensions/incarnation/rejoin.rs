@@ -10,7 +10,7 @@
 //! 2. The member responds with a `RemovalNotice`, which contains the member's applied membership: the **reported** membership. It
 //!    lists the replica's node id with the old incarnation, so the replica learns that it is uncounted.
 //! 3. The replica checks that the notice is current ([`removal`](crate::raft::extensions::removal)), and that the two logs have not
-//!    diverged. It then stops voting and campaigning.
+//!    diverged. It then stops campaigning, and votes only for a candidate with a newer configuration than the reported one.
 //! 4. The node deletes the replica and joins again (`shard/rejoining.rs`). A replica with data first waits for a quorum's notices.
 //! 5. The leader removes the old incarnation, and adds the new one. The old incarnation may still be running, so the leader
 //!    first waits for two things: an election timeout without a message from it, and a repeated join request

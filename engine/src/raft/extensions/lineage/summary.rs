@@ -5,7 +5,7 @@
 //!
 //! Each leader draws a random number for its term. The term's **mark** holds that number, the index of the leader's first entry
 //! (`first_index`), and the term of the entry before it (`previous_term`). A **lineage** is the list of the marks of one log.
-//! Its length is limited (`RETAINED_MARKS`), so old marks are dropped.
+//! A long lineage is pruned to `RETAINED_MARKS` marks, so old marks may be missing.
 
 use super::{Lineage, Mark, RETAINED_MARKS};
 use crate::types::{Index, Term};

@@ -45,7 +45,7 @@ impl Group {
     ///
     /// | The peer's state | Meaning | The peer allows quiescence |
     /// |---|---|---|
-    /// | Reachable | No message to it is suspected lost. | If it is up to date. |
+    /// | Reachable | The leader does not suspect that it has missed a message. | If it is up to date. |
     /// | Disconnected | It may have missed a message, as when its connection closes. | After a delay, if it may campaign (`may_lead`). |
     /// | Reconnected | Its node has connected again, but it has not responded yet. | No. The heartbeats continue until it responds. |
     ///
@@ -100,7 +100,7 @@ impl Group {
     ///
     /// A follower that cannot quiesce responds, which wakes the leader.
     pub(in crate::raft) fn on_quiesce(&mut self, from: NodeId, commit: Index, ticks: u32) {
-        // The follower stays awake if the sender is a new leader to it, or was reported down. That prevents this sequence:
+        // The follower stays awake if it did not follow the sender before, or if the sender was reported down. That prevents this sequence:
         // 1. The leader sends `Quiesce`, and its node dies.
         // 2. The transport's report of the broken connection (`PeerDown`) reaches the follower before that `Quiesce`.
         // 3. The follower quiesces, and gets no second `PeerDown`.
