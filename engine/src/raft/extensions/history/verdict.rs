@@ -199,7 +199,7 @@ impl Group {
         let is_dropped =
             |message: &mut Incoming| is_from_candidate(&message.rpc) && would_contradict();
         let mut refused: Vec<_> = deferred.extract_if(.., is_dropped).collect();
-        // The request of a quorum recovery is also dropped if the summary is too old to show that the recovery keeps all committed entries.
+        // The request of a quorum recovery is also dropped if the summary ends too early to rule out a loss of committed entries.
         refused.extend(deferred.extract_if(.., |message| {
             self.recovery_may_lose_committed_entries(
                 message.sender,

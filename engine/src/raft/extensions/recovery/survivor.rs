@@ -68,7 +68,7 @@ impl Group {
             return false;
         };
         let is_whole_log_summarized = request.last_term <= summarized_term;
-        // The candidate repeats its request. A granted vote has raised this replica's term, which must not make the repetition doubtful.
+        // A vote that is already granted is exempt. It has raised this replica's term, so a repeated request could otherwise be refused.
         let has_voted = self.term() == sender.term && self.hard_state.vote == Some(sender.node);
         let ends_in_skipped_term =
             self.log.last_term() < request.last_term && request.last_term < self.term();
