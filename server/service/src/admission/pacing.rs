@@ -34,14 +34,14 @@ const RESET_PERIOD: Duration = Duration::from_secs(10);
 
 /// The state that a connection's task shares with its socket and its calls.
 #[derive(Default)]
-pub(crate) struct Batches {
+pub(crate) struct BatchDriver {
     /// The number of frames that the current batch may still contain.
     frames_left: AtomicUsize,
     /// The futures that drain the connection's request streams.
     readers: Mutex<FuturesUnordered<BoxFuture<'static, ()>>>,
 }
 
-impl Batches {
+impl BatchDriver {
     /// Polls `connection`, with one batch of frames for each poll.
     pub fn drive<F: Future>(self: Arc<Self>, connection: F) -> impl Future<Output = F::Output> {
         let mut connection = Box::pin(connection);
@@ -62,7 +62,7 @@ impl Batches {
 
 /// Splits the bytes of a socket into batches of frames.
 pub(crate) struct Pacer {
-    batches: Arc<Batches>,
+    batch_driver: Arc<BatchDriver>,
     /// Finds the frame boundaries.
     frames: Scanner,
     /// The start of the period in which `resets` were counted.
@@ -74,9 +74,9 @@ pub(crate) struct Pacer {
 }
 
 impl Pacer {
-    pub fn new(batches: Arc<Batches>, preface_bytes: usize, is_tunnel: bool) -> Self {
+    pub fn new(batch_driver: Arc<BatchDriver>, preface_bytes: usize, is_tunnel: bool) -> Self {
         Self {
-            batches,
+            batch_driver,
             frames: Scanner::after(preface_bytes),
             reset_period_start: Instant::now(),
             resets: 0,
@@ -86,7 +86,7 @@ impl Pacer {
 
     /// Returns `Ready` while the batch has room for a frame. Otherwise the task yields, and is scheduled again at once.
     pub fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.batches.frames_left.load(Relaxed) > 0 {
+        if self.batch_driver.frames_left.load(Relaxed) > 0 {
             return Poll::Ready(());
         }
         cx.waker().wake_by_ref();
@@ -98,7 +98,7 @@ impl Pacer {
         if self.resets > 0 && self.reset_period_start.elapsed() >= RESET_PERIOD {
             self.resets = 0;
         }
-        let (mut rest, mut frames_allowed) = (bytes, self.batches.frames_left.load(Relaxed));
+        let (mut rest, mut frames_allowed) = (bytes, self.batch_driver.frames_left.load(Relaxed));
         while frames_allowed > 0
             && let Some(head) = self.frames.next(&mut rest)
         {
@@ -111,7 +111,7 @@ impl Pacer {
             // A flood of resets lifts the batch limit. `h2` then hits its own limit, and disconnects with ENHANCE_YOUR_CALM.
             frames_allowed -= usize::from(self.resets <= MAX_RESETS);
         }
-        self.batches.frames_left.store(frames_allowed, Relaxed);
+        self.batch_driver.frames_left.store(frames_allowed, Relaxed);
         bytes.len() - rest.len()
     }
 }

@@ -28,7 +28,7 @@ use tonic::Status;
 use self::read_ahead::ReadAhead;
 use super::address::Outcome;
 use super::connection::{OpenCall, SMALL_BYTES};
-use super::pacing::Batches;
+use super::pacing::BatchDriver;
 use crate::error::BackendError;
 use crate::methods::{Kind, Method, PREFIX_BYTES, Shape};
 
@@ -155,12 +155,15 @@ impl RequestBody {
     }
 
     /// Converts a request for the router, and adds decompression if the request is compressed. A bidirectional stream also gets
-    /// read-ahead: the connection's task (`batches`) buffers the stream's bytes before the service asks for them.
-    pub fn for_router(request: Request<Self>, batches: &Batches) -> Request<axum::body::Body> {
+    /// read-ahead: the connection's task (`batch_driver`) buffers the stream's bytes before the service asks for them.
+    pub fn for_router(
+        request: Request<Self>,
+        batch_driver: &BatchDriver,
+    ) -> Request<axum::body::Body> {
         let (mut head, request_body) = request.into_parts();
         let call = Arc::clone(&request_body.call);
         let mut body = if request_body.method.shape == Shape::Duplex {
-            axum::body::Body::new(ReadAhead::new(request_body, batches))
+            axum::body::Body::new(ReadAhead::new(request_body, batch_driver))
         } else {
             axum::body::Body::new(request_body)
         };

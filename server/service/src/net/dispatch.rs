@@ -139,7 +139,7 @@ impl<K: DirectKvService> Dispatcher<K> {
         });
         let is_forwarded = matches!(admitted, Ok((_, Target::Forward(..))));
         let is_refused_by_failed_node = self.failed.get() != 0 && is_retryable && !is_forwarded;
-        let with_router_body = |request| RequestBody::for_router(request, &client.batches);
+        let with_router_body = |request| RequestBody::for_router(request, &client.batch_driver);
         let serve_locally = |request| -> BoxFuture<_, _> {
             if let Some(kv_service) = kv_service {
                 return kv_service.clone().call(request);

@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::RequestBody;
 use crate::admission::connection::OpenCall;
-use crate::admission::pacing::Batches;
+use crate::admission::pacing::BatchDriver;
 
 /// The largest piece that the service receives at a time.
 const PIECE_BYTES: usize = 16 << 10;
@@ -60,9 +60,9 @@ impl Drop for BufferWriter {
 }
 
 impl ReadAhead {
-    /// Starts to read `request_body` into a buffer. The *reader*, a future that fills the buffer, is registered in `batches`. The
+    /// Starts to read `request_body` into a buffer. The *reader*, a future that fills the buffer, is registered in `batch_driver`. The
     /// connection's task then polls the reader after each batch of received frames.
-    pub fn new(mut request_body: RequestBody, batches: &Batches) -> Self {
+    pub fn new(mut request_body: RequestBody, batch_driver: &BatchDriver) -> Self {
         let (buffer, call) = (
             Arc::<Mutex<Buffer>>::default(),
             Arc::clone(&request_body.call),
@@ -79,7 +79,7 @@ impl ReadAhead {
                 }
             }
         }));
-        batches.add_reader(reader.map(drop).boxed());
+        batch_driver.add_reader(reader.map(drop).boxed());
         Self {
             buffer,
             reader_abort_handle,

@@ -21,7 +21,7 @@ use super::response_future::ResponseFuture;
 use super::{DirectKvService, Dispatcher, JsonOrigin};
 use crate::access::Principal;
 use crate::admission::connection::{ConnectionUsage, OpenCall};
-use crate::admission::pacing::Batches;
+use crate::admission::pacing::BatchDriver;
 use crate::admission::progress;
 use crate::methods::{self, Method};
 use crate::net::listen_options::Protocols;
@@ -40,7 +40,7 @@ pub(super) struct Client<K> {
     /// The connection's use of its limits, such as those on open calls and on request memory.
     pub usage: Arc<ConnectionUsage>,
     /// Limits the frames that are processed in one poll of the connection.
-    pub batches: Arc<Batches>,
+    pub batch_driver: Arc<BatchDriver>,
     /// The client's certificate chain. It is sent along when this node forwards one of the client's calls.
     pub chain: Arc<[CertificateDer<'static>]>,
     /// Whether the connection is a tunnel. Each request then comes from a different client, which the forwarding node identifies.

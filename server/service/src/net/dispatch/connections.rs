@@ -21,7 +21,7 @@ use super::{DirectKvService, Dispatcher};
 use crate::access::Principal;
 use crate::admission::ConnectionSlot;
 use crate::admission::connection::CloseReason;
-use crate::admission::pacing::{BATCH_FRAMES, Batches};
+use crate::admission::pacing::{BATCH_FRAMES, BatchDriver};
 use crate::net::cork::Corked;
 use crate::net::forward::Forwarder;
 use crate::net::listener::{Connection, Listener};
@@ -136,9 +136,9 @@ fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(
     let certificate_invalid = listener.certificate_invalid(&connection);
     let port_closed = Box::pin(connection.options.closed());
     let access = dispatcher.access.clone().filter(|_| !connection.is_tunnel);
-    let batches = Arc::<Batches>::default();
+    let batch_driver = Arc::<BatchDriver>::default();
     // Received frames are passed to HTTP/2 in batches, so that a burst cannot exceed the limits of the `h2` library.
-    connection.enable_http2_filters(Arc::clone(&batches));
+    connection.enable_http2_filters(Arc::clone(&batch_driver));
     let client = Client {
         dispatcher: Arc::clone(dispatcher),
         principal: Principal::new(access, connection.certificate.clone()),
@@ -149,7 +149,7 @@ fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(
             .admission
             .connections
             .new_usage(holder(connection.from.ip())),
-        batches: Arc::clone(&batches),
+        batch_driver: Arc::clone(&batch_driver),
         chain: Arc::clone(&connection.chain),
         is_tunnel: connection.is_tunnel,
     };
@@ -212,6 +212,6 @@ fn spawn_connection<K: DirectKvService + Send + Sync + 'static>(
             tracing::debug!(error, "a client's connection has failed");
         }
     };
-    // On each poll, `cork` flushes the buffered writes, and `batches` admits the next batch of frames.
-    tasks.spawn(cork.drive(batches.drive(serving)));
+    // On each poll, `cork` flushes the buffered writes, and `batch_driver` admits the next batch of frames.
+    tasks.spawn(cork.drive(batch_driver.drive(serving)));
 }

@@ -25,7 +25,7 @@ use crate::access::chain::without_unrelated;
 use crate::access::tls::handshake_failure;
 use crate::admission::Tenants;
 use crate::admission::address::{FrameBalance, FrameLimiter};
-use crate::admission::pacing::{Batches, Pacer};
+use crate::admission::pacing::{BatchDriver, Pacer};
 use crate::net::authority::Escaper;
 use crate::net::listen_options::{Io, ListenOptions};
 
@@ -105,9 +105,9 @@ impl Connection {
     }
 
     /// Enables the batching of HTTP/2 frames, and the rewriting of invalid `:authority` headers. Call this before the first read.
-    pub fn enable_http2_filters(&mut self, batches: Arc<Batches>) {
+    pub fn enable_http2_filters(&mut self, batch_driver: Arc<BatchDriver>) {
         if self.is_http2 {
-            self.pacer = Some(Pacer::new(batches, PREFACE.len(), self.is_tunnel));
+            self.pacer = Some(Pacer::new(batch_driver, PREFACE.len(), self.is_tunnel));
             self.escaper = Some(Escaper::new(PREFACE.len()));
             let buffered = std::mem::take(&mut self.buffered);
             self.escape(&buffered);
