@@ -144,7 +144,7 @@ impl FrameBalance {
                 BALANCE_PER_UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME)
             }
             Outcome::Failed => -BALANCE_PER_UNIT,
-            Outcome::ServedWithoutGroupCharge | Outcome::Rejected => {
+            Outcome::ChargedToConnection | Outcome::Rejected => {
                 -BALANCE_PER_UNIT * (1 + to_balance(bytes / DECODED_BYTES_PER_UNIT))
             }
         });
@@ -152,7 +152,7 @@ impl FrameBalance {
 
     /// Refunds one DATA frame that the client has sent on an accepted stream. The frame has `bytes` bytes, and completes `messages`
     /// messages. A small frame that completes no message is not refunded.
-    pub fn on_upload(&self, bytes: usize, messages: usize) {
+    pub fn refund_request_frame(&self, bytes: usize, messages: usize) {
         let is_refunded = messages > 0 || bytes >= BYTES_PER_CREDITED_FRAME;
         self.add(i64::from(is_refunded));
     }
@@ -176,7 +176,7 @@ impl FrameBalance {
     }
 
     /// Credits the frames with which a client acknowledges `bytes` bytes of a response.
-    pub fn on_response(&self, bytes: usize) {
+    pub fn credit_acknowledgements(&self, bytes: usize) {
         // Three frames for any piece of a response, and more for a large one.
         self.add(3 + to_balance(bytes / BYTES_PER_CREDITED_FRAME));
     }
@@ -188,7 +188,7 @@ pub(crate) enum Outcome {
     /// The call was charged to its group.
     ChargedToGroup,
     /// The call was served, but no group has paid for the call itself. It was a stream, or went to one of the node's own services.
-    ServedWithoutGroupCharge,
+    ChargedToConnection,
     /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
     /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.
     Failed,

@@ -303,10 +303,10 @@ impl OpenCall {
 
     /// Returns the connection's balance if the call was accepted and is being served. The messages of a failed or rejected call
     /// earn no credit.
-    pub fn balance_if_served(&self) -> Option<&FrameBalance> {
+    pub fn balance_if_accepted(&self) -> Option<&FrameBalance> {
         matches!(
             *self.outcome.lock(),
-            Outcome::ChargedToGroup | Outcome::ServedWithoutGroupCharge
+            Outcome::ChargedToGroup | Outcome::ChargedToConnection
         )
         .then(|| self.balance())
     }
@@ -379,8 +379,8 @@ impl hyper::body::Body for ResponseBody {
         self.unread_period_token = None;
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         let count_and_guard = |bytes: Bytes| {
-            if let Some(balance) = self.call.balance_if_served() {
-                balance.on_response(bytes.len());
+            if let Some(balance) = self.call.balance_if_accepted() {
+                balance.credit_acknowledgements(bytes.len());
             }
             if let Some(group) = self.call.group.get() {
                 group.sent_bytes.fetch_add(bytes.len() as u64, Relaxed);

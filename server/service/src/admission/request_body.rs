@@ -183,10 +183,10 @@ impl RequestBody {
             (0..completed_messages).for_each(|_| {
                 self.call
                     .balance()
-                    .on_call(bytes, Outcome::ServedWithoutGroupCharge);
+                    .on_call(bytes, Outcome::ChargedToConnection);
             });
-        } else if let Some(balance) = self.call.balance_if_served() {
-            balance.on_upload(bytes, completed_messages);
+        } else if let Some(balance) = self.call.balance_if_accepted() {
+            balance.refund_request_frame(bytes, completed_messages);
         }
     }
 

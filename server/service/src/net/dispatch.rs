@@ -312,7 +312,7 @@ fn outcome_on_success(method: Method, is_grpc_call: bool) -> Outcome {
     } else if method.is_data() && !method.has_request_stream() {
         Outcome::ChargedToGroup
     } else {
-        Outcome::ServedWithoutGroupCharge
+        Outcome::ChargedToConnection
     }
 }
 

@@ -123,7 +123,7 @@ mod tests {
             reservations: None,
             deadline: None,
             is_node_api: false,
-            outcome: Outcome::ServedWithoutGroupCharge,
+            outcome: Outcome::ChargedToConnection,
             is_refused_by_failed_node: false,
             is_retryable_once_started: false,
         };
@@ -139,7 +139,7 @@ mod tests {
             reservations: None,
             deadline: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_node_api,
-            outcome: Outcome::ServedWithoutGroupCharge,
+            outcome: Outcome::ChargedToConnection,
             is_refused_by_failed_node: false,
             is_retryable_once_started: false,
         };
