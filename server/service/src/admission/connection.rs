@@ -317,7 +317,7 @@ impl OpenCall {
     }
 
     /// Wraps a response so that the call stays open until the response is sent.
-    pub fn follow(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
+    pub fn keep_open_until_sent(self: Arc<Self>, mut response: Response<Body>) -> Response<Body> {
         let period_token = self.period_token();
         if response.body().is_end_stream() {
             // The response has no body that could own the call, so a header value owns it until the headers are sent. `attach_guard`
@@ -426,8 +426,8 @@ mod tests {
                 .await
                 .unwrap_err();
             // The response keeps the call open while it is held unread. Dropping it leaves the connection idle.
-            let _unread =
-                (reason == CloseReason::Unread).then_some(call.follow(Response::default()));
+            let _unread = (reason == CloseReason::Unread)
+                .then_some(call.keep_open_until_sent(Response::default()));
             assert_eq!(monitored.await, reason);
         }
     }

@@ -11,7 +11,7 @@
 //! The size of a read's response is not known in advance, so a read reserves its memory gradually:
 //! 1. `begin_read` returns a `PartialResponse` with an empty reservation.
 //! 2. The read calls `add` for the data that it finds, and the reservation grows.
-//! 3. If `add` fails, the read stops. `wait_for` waits until the size from `wanted` can be reserved, and the read starts again.
+//! 3. If `add` fails, the read stops. `wait_for` waits until `retry_bytes` can be reserved, and the read starts again.
 //! 4. `end` returns the final reservation, and `counted` attaches that reservation to the reply.
 
 use std::sync::Arc;
@@ -332,14 +332,14 @@ impl PartialResponse {
     }
 
     /// Returns the size that a retry should reserve after [`Self::add`] has failed, or `None` if the response exceeds every budget.
-    pub(crate) fn wanted(&self) -> Option<usize> {
+    pub(crate) fn retry_bytes(&self) -> Option<usize> {
         // The final size is not known yet, so the retry adds a margin: an eighth of the size so far, plus the current reservation.
-        let wanted = self.bytes + self.bytes / 8 + self.reservation.amount();
+        let with_margin = self.bytes + self.bytes / 8 + self.reservation.amount();
         // While the response fits its current budget, that budget caps the result. The margin alone thus never makes a read large.
         let max_bytes = [self.current_max_bytes, self.overall_max_bytes()]
             .into_iter()
             .find(|max_bytes| self.bytes <= *max_bytes)?;
-        Some(wanted.min(max_bytes))
+        Some(with_margin.min(max_bytes))
     }
 
     /// Returns the error that explains why [`Self::add`] has failed.
@@ -461,7 +461,7 @@ mod tests {
         budget.resize_large(19 * MIB, 8 * MIB);
         let [mut refused, mut large] = [(); 2].map(|()| budget.begin_read(GROUP));
         let other = budget.hold(GroupId(2), 5 * MIB)?;
-        assert!(!refused.add(19 * MIB) && refused.wanted().is_some());
+        assert!(!refused.add(19 * MIB) && refused.retry_bytes().is_some());
         drop(other);
         assert!((0..19).all(|_| large.add(MIB)));
         let unread = large.end();
@@ -477,12 +477,12 @@ mod tests {
         budget.resize_large(30 * MIB, 0);
         let [mut first, mut second, mut small] = [(); 3].map(|()| budget.begin_read(GROUP));
         assert!((0..30).all(|_| first.add(MIB)));
-        assert!(!first.add(1) && first.wanted().is_none());
+        assert!(!first.add(1) && first.retry_bytes().is_none());
         assert!(first.refusal().message().contains("--answer-memory"));
         let _unread = budget.hold(GROUP, MIB)?;
-        assert!(!small.add(12 * MIB) && small.wanted() == Some(12 * MIB));
+        assert!(!small.add(12 * MIB) && small.retry_bytes() == Some(12 * MIB));
         assert!(!second.add(20 * MIB));
-        let mut waiting = Box::pin(budget.wait_for(GROUP, second.wanted().unwrap()));
+        let mut waiting = Box::pin(budget.wait_for(GROUP, second.retry_bytes().unwrap()));
         assert!((&mut waiting).now_or_never().is_none());
         drop(first);
         assert!(waiting.await?.add(20 * MIB));

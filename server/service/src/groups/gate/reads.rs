@@ -194,8 +194,8 @@ impl<B: Backend> Gate<B> {
                     is_client_waiting && partial.add(bytes)
                 };
                 match read(machine, from, &mut may_grow_by) {
-                    // The callback has stopped the read. `wanted` is the size to reserve for a retry, or `None` if it can never fit.
-                    Err(KvError::Interrupted) => Ok(match partial.wanted() {
+                    // The callback has stopped the read. `retry_bytes` is `None` if the response can never fit.
+                    Err(KvError::Interrupted) => Ok(match partial.retry_bytes() {
                         Some(bytes) => ReadAttempt::NeedsMemory(bytes),
                         None => ReadAttempt::TooLarge(partial.refusal()),
                     }),

@@ -113,7 +113,7 @@ impl<K: DirectKvService> Client<K> {
     fn refuse(&self, status: &Status) -> Responding {
         let is_stream = false;
         let call = self.usage.open(Method::non_grpc());
-        let refusal = call.follow(gateway::failure(status, is_stream));
+        let refusal = call.keep_open_until_sent(gateway::failure(status, is_stream));
         future::Either::Right(Box::pin(future::ok(refusal)))
     }
 }

@@ -74,8 +74,7 @@ impl Future for ResponseFuture {
         if self.is_retryable_once_started && response.headers().contains_key(ELSEWHERE) {
             return Poll::Ready(Err(Reason::REFUSED_STREAM.into()));
         }
-        // Each `follow` wraps the response: the first to count its final status, the second to keep the call's reservations
-        // until the response is sent.
+        // The response is wrapped twice: to count its final status, and to keep the call's reservations until it is sent.
         let mut response = match self.counted_call.take() {
             Some(counted_call) => counted_call.follow(response),
             None => response,
@@ -83,7 +82,7 @@ impl Future for ResponseFuture {
         if let Some(reservations) = self.reservations.take() {
             reservations
                 .set_outcome(code_in(response.headers()).map_or(self.outcome, Outcome::of_failure));
-            response = reservations.follow(response);
+            response = reservations.keep_open_until_sent(response);
         }
         Poll::Ready(Ok(response))
     }
