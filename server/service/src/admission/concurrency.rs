@@ -29,27 +29,27 @@ impl<K: Eq + Hash> ConcurrencyLimit<K> {
     }
 
     /// Waits for one of the group's permits. The code that does the work must hold the permit until it is done.
-    pub async fn take(&self, group: K) -> OwnedSemaphorePermit {
-        let permit = self.semaphore(group).acquire_owned().await;
+    pub async fn take(&self, key: K) -> OwnedSemaphorePermit {
+        let permit = self.semaphore(key).acquire_owned().await;
         permit.expect("nobody closes it")
     }
 
     /// Returns one of the group's permits, if one is available without waiting.
-    pub fn try_take(&self, group: K) -> Option<OwnedSemaphorePermit> {
-        self.semaphore(group).try_acquire_owned().ok()
+    pub fn try_take(&self, key: K) -> Option<OwnedSemaphorePermit> {
+        self.semaphore(key).try_acquire_owned().ok()
     }
 
     /// Returns the group's semaphore, and creates it if no operation of the group holds or awaits a permit.
-    fn semaphore(&self, group: K) -> Arc<Semaphore> {
+    fn semaphore(&self, key: K) -> Arc<Semaphore> {
         let mut semaphores = self.semaphores.lock();
-        if let Some(semaphore) = semaphores.get(&group).and_then(Weak::upgrade) {
+        if let Some(semaphore) = semaphores.get(&key).and_then(Weak::upgrade) {
             return semaphore;
         }
         if semaphores.len() == semaphores.capacity() {
             semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
         }
         let semaphore = Arc::new(Semaphore::new(self.limit));
-        semaphores.insert(group, Arc::downgrade(&semaphore));
+        semaphores.insert(key, Arc::downgrade(&semaphore));
         semaphore
     }
 }
