@@ -1,15 +1,17 @@
 //! Rate limiting by client address, for the work that is not charged to any group. The listener applies it to each connection.
+//! Work is *charged to a group* if it counts against that Raft group's own rate limit, as a put or a range does.
 //!
 //! A client can send malformed calls, calls for no group, or bare HTTP/2 frames. None of these reaches a group's rate limit. Without
 //! a limit by address, they would keep the node's threads busy, and all groups would wait.
 //!
-//! Two measures are used. A rate limit counts *request units*, where one unit is about one small put. Each connection also has a
+//! Work has two measures. A rate limit counts *request units*, where one unit is about one small put. Each connection also has a
 //! *balance* (`FrameBalance`), which counts HTTP/2 frames. One unit equals 16 frames.
 //!
 //! 1. Each frame that is read lowers the balance. So does each call that is not charged to a group.
-//! 2. Each call that is charged to a group raises the balance, which pays back the call's frames.
+//! 2. Each call that is charged to a group raises the balance, which refunds the call's frames. The messages of an accepted stream
+//!    are refunded too. A connection that does useful work therefore keeps its balance.
 //! 3. While the balance is negative, `FrameLimiter` stops reading the connection, and charges the deficit to the address's rate limit.
-//!    An address may use the same rate as a busy group.
+//!    That limit is the same rate ceiling that throttles busy groups while the node is saturated (see `fairness`).
 //! 4. The balance also refills slowly by itself. An abuser that exhausts the address's rate limit can therefore delay a well-behaved
 //!    connection from that address only briefly.
 //!
@@ -60,7 +62,7 @@ const BODY_BYTES_PER_FRAME: usize = 16 << 10;
 /// Message bytes for which `FrameBalance::refund_decoding` refunds at most one frame. This caps the refund at half of what the group
 /// pays for the same bytes.
 const BYTES_PER_REFUNDED_FRAME: usize = 128;
-/// Bytes of served data for which the balance is credited one frame.
+/// Bytes of a successful call's request or response for which the balance is credited one frame.
 const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
 /// Thread time that costs one request unit, as in [`Cost::of_time`].
 const TIME_PER_UNIT: Duration = Duration::from_micros(100);
@@ -175,7 +177,7 @@ impl FrameBalance {
         self.add(frames(CONTROL_BYTES_PER_FRAME) - frames(BODY_BYTES_PER_FRAME));
     }
 
-    /// Credits the frames with which a client acknowledges `bytes` bytes of a response.
+    /// Credits in advance the frames, such as `WINDOW_UPDATE`, that a client sends when it receives `bytes` bytes of a response.
     pub fn credit_acknowledgements(&self, bytes: usize) {
         // Three frames for any piece of a response, and more for a large one.
         self.add(3 + to_balance(bytes / BYTES_PER_CREDITED_FRAME));
@@ -185,9 +187,10 @@ impl FrameBalance {
 /// How a finished call affects its connection's balance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Outcome {
-    /// The call was charged to its group.
+    /// The call succeeded, and counted against its group's rate limit. It raises the balance.
     ChargedToGroup,
-    /// The call was served, but no group has paid for the call itself. It was a stream, or went to one of the node's own services.
+    /// The call succeeded, but does not count against a group's rate limit as a whole: it has a request stream, or does not access a
+    /// group's data. It costs the connection one unit, and more for a large message.
     ChargedToConnection,
     /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
     /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.

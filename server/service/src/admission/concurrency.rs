@@ -15,7 +15,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 #[derive(Debug)]
 pub struct ConcurrencyLimit<K = GroupId> {
     limit: usize,
-    /// The semaphores in use. An idle group leaves a dangling `Weak`, which is removed when the map would otherwise grow.
+    /// The semaphores in use. An idle key leaves a dangling `Weak`, which is removed when the map would otherwise grow.
     semaphores: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
@@ -28,18 +28,18 @@ impl<K: Eq + Hash> ConcurrencyLimit<K> {
         }
     }
 
-    /// Waits for one of the group's permits. The code that does the work must hold the permit until it is done.
+    /// Waits for one of the key's permits. The code that does the work must hold the permit until it is done.
     pub async fn take(&self, key: K) -> OwnedSemaphorePermit {
         let permit = self.semaphore(key).acquire_owned().await;
-        permit.expect("nobody closes it")
+        permit.expect("the semaphore is never closed")
     }
 
-    /// Returns one of the group's permits, if one is available without waiting.
+    /// Returns one of the key's permits, if one is available without waiting.
     pub fn try_take(&self, key: K) -> Option<OwnedSemaphorePermit> {
         self.semaphore(key).try_acquire_owned().ok()
     }
 
-    /// Returns the group's semaphore, and creates it if no operation of the group holds or awaits a permit.
+    /// Returns the key's semaphore, and creates it if no operation holds or awaits a permit for that key.
     fn semaphore(&self, key: K) -> Arc<Semaphore> {
         let mut semaphores = self.semaphores.lock();
         if let Some(semaphore) = semaphores.get(&key).and_then(Weak::upgrade) {

@@ -10,8 +10,9 @@
 //! 2. A response holds a clone of the current token while it waits for the client.
 //! 3. A past period's token that is still alive therefore shows that a response from that period is unread.
 //!
-//! Each call also updates the connection's *balance*, which is the credit of a rate limit (see [`super::address`]). A call that counts
-//! against a Raft group's own rate limit ("is charged to a group") earns credit. Other work, such as a malformed call, costs credit.
+//! Each call also updates the connection's *balance*, a credit from which every received HTTP/2 frame is deducted (see
+//! [`super::address`]). A call that counts against a Raft group's own rate limit ("is charged to a group") gets its frames refunded.
+//! Other work, such as a malformed call, lowers the balance further.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -121,7 +122,7 @@ pub(crate) struct OpenCall {
     /// The largest number of bytes that the request has tried to reserve.
     peak_request_bytes: AtomicUsize,
     decoding: Mutex<Decoding>,
-    /// How the call has ended, which decides its effect on the connection's balance.
+    /// The call's effect on the connection's balance. It is `Failed` until the response's headers are ready.
     outcome: Mutex<Outcome>,
     /// The counters of the call's group, once the group is known.
     pub group: OnceLock<Arc<GroupCounts>>,
@@ -301,8 +302,8 @@ impl OpenCall {
         &self.usage.balance
     }
 
-    /// Returns the connection's balance if the call was accepted and is being served. The messages of a failed or rejected call
-    /// earn no credit.
+    /// Returns the connection's balance if the call is *accepted*: its gRPC response has started, and the headers report no error.
+    /// Only an accepted call gets refunds for the frames of its messages.
     pub fn balance_if_accepted(&self) -> Option<&FrameBalance> {
         matches!(
             *self.outcome.lock(),
@@ -324,7 +325,7 @@ impl OpenCall {
             // returns the same bytes, and keeps its second argument alive until those bytes are dropped.
             let header_value = attach_guard(Bytes::from_static(b"multiraft"), (self, period_token));
             let mut header_value =
-                HeaderValue::from_maybe_shared(header_value).expect("it is plain text");
+                HeaderValue::from_maybe_shared(header_value).expect("the value is ASCII");
             header_value.set_sensitive(true); // otherwise the HPACK table would keep the value, and with it the call
             response.headers_mut().insert(header::SERVER, header_value);
             return response;

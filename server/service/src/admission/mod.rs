@@ -1,4 +1,4 @@
-//! Admission control: all checks between a client's connection and a group's log.
+//! Admission control: all checks between a client's connection and a Raft group's log.
 //!
 //! The checks guard different resources at different moments. Three primitives implement them:
 //!
@@ -87,8 +87,8 @@ use crate::telemetry::counts::CountsByGroup;
 
 /// Upper bound for the concurrent handshakes of one port.
 const MAX_HANDSHAKES: usize = 4096;
-/// The node's memory for each stream that the default stream limit allows. An idle stream takes about 8 KiB, so idle streams use at
-/// most a sixteenth of the memory.
+/// The default limit for long-lived streams is the node's memory divided by this amount, and at least the limit for calls. An idle
+/// stream takes about 8 KiB, so that many idle streams use a sixteenth of the memory.
 const MEMORY_PER_STREAM: u64 = 128 << 10;
 /// Audit-logged calls that a group's clients may make in one `AUDIT_RATE_PERIOD` (see `api::guard`). A flood of such calls would push
 /// other entries out of the audit log. Each call holds its permit for that whole period, so a concurrency limit bounds the rate.

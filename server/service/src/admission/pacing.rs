@@ -32,7 +32,9 @@ pub(crate) const BATCH_FRAMES: usize = 256;
 const MAX_RESETS: usize = 16 << 10;
 const RESET_PERIOD: Duration = Duration::from_secs(10);
 
-/// The state that a connection's task shares with its socket and its calls.
+/// Polls a connection one batch of frames at a time, and drains its request streams after each batch.
+///
+/// The connection's task runs [`Self::drive`]. The socket's [`Pacer`] counts the frames of the batch, and calls add their readers.
 #[derive(Default)]
 pub(crate) struct BatchDriver {
     /// The number of frames that the current batch may still contain.
@@ -54,7 +56,9 @@ impl BatchDriver {
         })
     }
 
-    /// Adds a future that is polled after each batch. This must be called from the future that [`Self::drive`] polls.
+    /// Adds a *reader*: a future that drains one request stream, and is polled after each batch.
+    ///
+    /// This method must be called from the future that [`Self::drive`] polls.
     pub fn add_reader(&self, reader: BoxFuture<'static, ()>) {
         self.readers.lock().push(reader);
     }

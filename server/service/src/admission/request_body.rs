@@ -7,7 +7,9 @@
 //! A call with a single request gets its complete message only when the client has ended its stream. Otherwise the service would
 //! decode the message, and keep it in memory while it waits for that end. A decoded message can be fifty times as large as its encoding.
 //!
-//! This module also updates the connection's *balance*, the credit that limits its rate of frames (see [`super::address`]).
+//! A request stream also affects its connection's *balance*, a credit that protects the node from floods of HTTP/2 frames (see
+//! [`super::address`]). The listener deducts every frame that it reads, and pauses a connection whose balance is negative. This module
+//! refunds the frames that carry a stream's messages, so that a busy stream is not mistaken for a flood.
 
 mod gzip;
 mod read_ahead;
@@ -154,8 +156,10 @@ impl RequestBody {
         }))
     }
 
-    /// Converts a request for the router, and adds decompression if the request is compressed. A bidirectional stream also gets
-    /// read-ahead: the connection's task (`batch_driver`) buffers the stream's bytes before the service asks for them.
+    /// Converts a request for the router, and adds decompression if the request is compressed.
+    ///
+    /// A bidirectional stream also gets a [`ReadAhead`] buffer, which receives the stream's bytes before the service asks for them.
+    /// `batch_driver` polls the future that fills this buffer.
     pub fn for_router(
         request: Request<Self>,
         batch_driver: &BatchDriver,
@@ -174,11 +178,10 @@ impl RequestBody {
         Request::from_parts(head, body)
     }
 
-    /// Updates the connection's balance for a stream frame of `bytes` bytes that completes `completed_messages` messages.
+    /// Updates the connection's balance for one DATA frame of a request stream. The frame has `bytes` bytes.
     fn update_balance(&self, bytes: usize, completed_messages: usize) {
-        // Each message of a gRPC reflection stream is charged as a call of its own. On any other stream that is being served, a frame
-        // earns credit.
         if self.method.kind == Kind::Reflection {
+            // No group's rate limit covers gRPC reflection, so the connection pays for each message as for a separate call.
             let bytes = self.framing.largest_bytes;
             (0..completed_messages).for_each(|_| {
                 self.call
@@ -186,6 +189,7 @@ impl RequestBody {
                     .on_call(bytes, Outcome::ChargedToConnection);
             });
         } else if let Some(balance) = self.call.balance_if_accepted() {
+            // The listener has already deducted this frame. Only a stream whose response has started without an error gets a refund.
             balance.refund_request_frame(bytes, completed_messages);
         }
     }
@@ -220,7 +224,8 @@ impl Body for RequestBody {
             let Some(data) = frame.data_ref().filter(|data| !data.is_empty()) else {
                 continue;
             };
-            // A withheld frame has completed the call's only message, so this data belongs to a second message.
+            // A withheld frame has completed the call's only message, so this data belongs to a second message. This check misses
+            // extra bytes within the withheld frame itself. Tonic rejects those after the client has ended its stream.
             if self.withheld_frame.is_some() {
                 let too_many_messages =
                     Status::invalid_argument("multiraft: this call takes one message");

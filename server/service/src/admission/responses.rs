@@ -238,8 +238,8 @@ impl ResponseBudget {
         self.main_budget.max_per_holder()
     }
 
-    /// Fails if the fallback budget could not take a write's response with values. The check runs before the write, because a
-    /// client cannot request that response again.
+    /// Fails if the fallback budget has no room for a write's response that contains values, such as those for `prev_kv`. The check
+    /// runs before the write, because a client cannot request that response again.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
         self.write_fallback
             .can_take(group, WRITE_RESPONSE_BYTES)

@@ -26,8 +26,8 @@ pub struct Tenant {
     pub bucket: RateLimit,
     /// The event counters of the group's watches. The entry of an ended watch is removed later.
     watches: Mutex<Vec<Weak<WatchCount>>>,
-    /// The local replica has applied every entry that was committed before this time. An estimate of a request's cost needs a recent
-    /// state. If this time is too old, the estimate first does a linearizable read, and stores the start time of that read here.
+    /// The start time of the last linearizable read that was done for a cost estimate. The local replica has applied every entry that
+    /// was committed before this time. An estimate of a request's cost needs a recent state, so it repeats the read if this time is old.
     pub confirmed: Mutex<Option<Instant>>,
 }
 

@@ -25,10 +25,10 @@ use crate::config::memory::BASE_BYTES;
 /// Less available memory than this is a shortage on a machine of any size.
 const CRITICAL_BYTES: u64 = 64 << 20;
 
-/// Which requests that add data a group refuses.
+/// The requests that a stopped group refuses. A stop affects only requests that add data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stop {
-    /// Only large requests. Small ones are accepted, because a client may need a write to record its compaction.
+    /// Only large requests. Small ones are accepted, because a client such as Kubernetes must write a key before it compacts.
     Large,
     /// Every request that adds data.
     All,

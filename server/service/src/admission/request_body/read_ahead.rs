@@ -60,8 +60,8 @@ impl Drop for BufferWriter {
 }
 
 impl ReadAhead {
-    /// Starts to read `request_body` into a buffer. The *reader*, a future that fills the buffer, is registered in `batch_driver`. The
-    /// connection's task then polls the reader after each batch of received frames.
+    /// Starts to read `request_body` into a buffer. The *reader* is the future that fills the buffer. `batch_driver` polls it on the
+    /// connection's task, after each batch of received frames.
     pub fn new(mut request_body: RequestBody, batch_driver: &BatchDriver) -> Self {
         let (buffer, call) = (
             Arc::<Mutex<Buffer>>::default(),
