@@ -34,7 +34,8 @@ use crate::error::BackendError;
 const UNIT_BYTES: usize = 4 << 10;
 /// The amount that a group may always reserve, whatever other groups have reserved.
 const FLOOR_BYTES: usize = 64 << 10;
-/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value.
+/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value under
+/// the default `--max-request-bytes`.
 const WRITE_RESPONSE_BYTES: usize = 2 << 20;
 /// A response above this size is assumed to have many keys. Such a *multi-key response* has a lower priority than a single-key read.
 const MAX_SINGLE_KEY_BYTES: usize = WRITE_RESPONSE_BYTES;
