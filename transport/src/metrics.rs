@@ -127,7 +127,7 @@ impl Metrics {
         registry.register("sent_bytes", "Bytes sent", self.bytes_sent.clone());
         registry.register(
             "received_bytes",
-            "Bytes of snapshot files received",
+            "Bytes received",
             self.bytes_received.clone(),
         );
         registry.register(
