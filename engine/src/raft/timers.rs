@@ -27,7 +27,8 @@ pub(super) struct ElectionTimer {
     /// Ticks since this replica last promised not to vote, capped at one election timeout. With read leases, each heartbeat
     /// response is such a promise. A restart counts as a promise too, because promises are not stored.
     pub promise_elapsed: u32,
-    /// Whether the transport has reported the leader's node as down. The replica then grants votes without waiting.
+    /// Whether the transport has reported the leader's node as down. The replica then forwards no request to it, and grants votes
+    /// as soon as no promise forbids that.
     pub is_leader_down: bool,
     /// Whether this replica campaigns at once in a new group. That holds for the group's preferred leader, until it has led.
     pub campaigns_first: bool,
@@ -141,11 +142,13 @@ impl Group {
             // A leader holds entries back from witnesses (voters without data) while it waits for the reachable voters with data.
             // This peer is no longer reachable, so the leader may be able to send those entries.
             leader.schedule_entries(&self.configuration.witnesses);
-        } else if self.leader == Some(node) && self.limits.reads == ReadMode::Index {
+        } else if self.leader == Some(node) {
             self.election.is_leader_down = true;
-            let delay = self.failover_delay_ticks(node);
-            let failover_timeout = self.election.elapsed.saturating_add(delay);
-            self.election.timeout = self.election.timeout.min(failover_timeout);
+            if self.limits.reads == ReadMode::Index {
+                let delay = self.failover_delay_ticks(node);
+                let failover_timeout = self.election.elapsed.saturating_add(delay);
+                self.election.timeout = self.election.timeout.min(failover_timeout);
+            }
         }
     }
 
