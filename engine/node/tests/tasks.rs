@@ -220,6 +220,22 @@ async fn a_session_continues_at_another_node() {
     assert_eq!(text.await, b"abc");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_of_one_group_is_unknown_in_another() {
+    let site = Site::new();
+    let nodes = site
+        .start(1, &[0, 1], |_| InMemory::<Once<Text>>::default())
+        .await;
+    let node = &nodes[0];
+    let first = until_ok(async || node.begin_session(0).await).await;
+    let second = until_ok(async || node.begin_session(1).await).await;
+    for (group, own, foreign) in [(0, first, second), (1, second, first)] {
+        until_ok(async || node.propose_once(group, own, 1, "ab").await).await;
+        let result = node.propose_once(group, foreign, 1, "c").await;
+        assert!(matches!(result, Err(SessionError::Forgotten)), "{result:?}");
+    }
+}
+
 #[test]
 fn stored_sessions_respond_and_are_evicted_like_those_in_memory() {
     let command = |kind: u8, numbers: &[u64]| {

@@ -13,7 +13,8 @@ use crate::node::Node;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SessionError {
-    /// Newer sessions have evicted this session. The command had no effect, unless an earlier attempt to send it had one.
+    /// Newer sessions have evicted this session, or it belongs to another group. The command had no effect, unless an earlier attempt
+    /// to send it had one.
     #[error(
         "the session is not known any more: begin another one; a command that was sent before may have taken effect"
     )]
@@ -31,17 +32,25 @@ pub enum SessionError {
     Outdated,
 }
 
+/// Converts a session's id in the state machine to the id that its client sees, or back.
+///
+/// Each group counts its sessions from 1. Without this conversion, an id that is sent to the wrong group would name another client's
+/// session, and return that client's output.
+fn convert_id(group: u32, id: u64) -> u64 {
+    id ^ (u64::from(group) << u32::BITS)
+}
+
 /// Sessions, for a state machine that uses [`Once`] or [`apply_once`](crate::apply_once). Its output must be a [`Told`], an
 /// `Option<Told>`, or another type that converts into the latter.
 impl<M: StateMachine<Output: Into<Option<Told>>>> Node<M> {
     /// Begins a session with a group, and returns its id. The session is replicated, so its client can use it at any member, and after
-    /// any restart. It ends only when [newer sessions evict it](crate::MOST_SESSIONS).
+    /// any restart. It ends only when [newer sessions evict it](crate::MOST_SESSIONS). Another group does not know the id.
     ///
     /// # Errors
     /// The [`ProposeError`] of the command that begins the session. A retry is safe.
     pub async fn begin_session(&self, group: u32) -> Result<u64, ProposeError> {
         match self.propose(group, encode_begin()).await?.into() {
-            Some(Told::Begun(id)) => Ok(id),
+            Some(Told::Begun(id)) => Ok(convert_id(group, id)),
             _ => Err(ProposeError::Unknown),
         }
     }
@@ -65,7 +74,7 @@ impl<M: StateMachine<Output: Into<Option<Told>>>> Node<M> {
         if sequence == 0 {
             return Err(SessionError::Outdated);
         }
-        let command = encode_call(session, sequence, command.as_ref());
+        let command = encode_call(convert_id(group, session), sequence, command.as_ref());
         self.send_session_command(group, command).await
     }
 
@@ -143,8 +152,9 @@ impl<S: State<Output = Vec<u8>>> Session<'_, S> {
     /// takes effect at most once.
     pub async fn call(&mut self, command: impl AsRef<[u8]>) -> Result<Vec<u8>, SessionError> {
         self.sequence += 1;
+        let id = convert_id(self.group, self.id);
         self.pending = Some(PendingCommand {
-            command: encode_call(self.id, self.sequence, command.as_ref()),
+            command: encode_call(id, self.sequence, command.as_ref()),
             was_sent: false,
         });
         self.send().await
