@@ -353,6 +353,18 @@ fn a_run_that_tests_nothing_fails() {
 }
 
 #[test]
+fn a_huge_cluster_is_refused() {
+    for (nodes, groups) in [(u32::MAX, 1), (1, u32::MAX)] {
+        let huge = Simulation {
+            nodes,
+            groups,
+            ..Simulation::new(0)
+        };
+        assert_eq!(run(Bug::None, huge).unwrap_err().rule, Rule::Settings);
+    }
+}
+
+#[test]
 fn commands_may_be_large() {
     let short = Simulation {
         ticks: 30,

@@ -36,6 +36,7 @@ const OTHER: GroupId = GroupId(2);
 /// - A missing `fsync`, or a crash in the middle of a call. A restart only drops the machine without a flush, and opens it again.
 /// - The rules after a [`GroupError`](crate::machine::GroupError) or a panic, which the check cannot provoke.
 /// - The speed that [`StateMachine::applies_inline`] promises.
+/// - The rows of a [`SessionStore`](crate::SessionStore), because the check begins no session. A snapshot must contain those rows.
 ///
 /// A race between threads shows only if the calls happen to overlap, so one run does not exclude it.
 ///
@@ -57,7 +58,7 @@ const OTHER: GroupId = GroupId(2);
 /// ```
 ///
 /// # Panics
-/// Panics if the machine violates a rule. The message names the violation.
+/// Like an assertion, the check panics if the machine violates a rule, or if `commands` is empty. The message names the cause.
 pub fn check_state_machine<M, V, C>(
     open: impl Fn(&Path) -> M,
     inspect: impl Fn(&M, GroupId) -> V,

@@ -136,9 +136,6 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
 
     /// Runs the workload with faults, and then checks that the cluster recovers from a crash of all nodes.
     pub fn run(mut self) -> Result<(), Violation> {
-        if self.nodes.is_empty() || self.groups.is_empty() {
-            return Err((Rule::Settings, "the cluster is empty".to_owned()));
-        }
         while self.tick < self.end_tick {
             if self.has_faults() {
                 self.inject_fault();

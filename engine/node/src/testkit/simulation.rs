@@ -13,6 +13,9 @@ use super::cluster::{Cluster, Subject};
 
 /// The number of trace lines that a failure prints.
 const SHOWN_LINES: usize = 12;
+/// The maximum number of nodes, and of groups. A larger cluster could exhaust the memory.
+const MAX_NODES: u32 = 1 << 10;
+const MAX_GROUPS: u32 = 1 << 20;
 
 /// The settings of one run of [`simulate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +39,14 @@ impl Simulation {
             groups: 2,
             ticks: 600,
         }
+    }
+
+    fn check_size(&self) -> Result<(), (Rule, String)> {
+        if (1..=MAX_NODES).contains(&self.nodes) && (1..=MAX_GROUPS).contains(&self.groups) {
+            return Ok(());
+        }
+        let limits = format!("a cluster has 1 to {MAX_NODES} nodes, and 1 to {MAX_GROUPS} groups");
+        Err((Rule::Settings, limits))
     }
 }
 
@@ -185,7 +196,10 @@ where
         workload: &mut |group, random| Bytes::copy_from_slice(workload(group, random).as_ref()),
     };
     let mut report = Report::default();
-    let run = AssertUnwindSafe(|| Cluster::new(simulation, subject, &mut report).run());
+    let run = AssertUnwindSafe(|| {
+        simulation.check_size()?;
+        Cluster::new(simulation, subject, &mut report).run()
+    });
     let outcome = catch_unwind(run).unwrap_or_else(|panic| {
         let text = panic_message(&*panic);
         Err((Rule::NoFailure, format!("a panic: {text}")))
