@@ -68,9 +68,9 @@ use crate::types::{GroupId, Index, Term};
 /// | [`Self::Error`], or a panic | The whole node stops serving until it is restarted. The process keeps running. |
 /// | An `apply` that does not return | The groups of its shard apply nothing. A `Node` transfers its leaderships after five election timeouts. |
 ///
-/// After an error of the whole state machine or a panic, the engine starts no further call, and does not flush at the shutdown. A call that
-/// has already begun on another thread continues. It must not store the failed call's partial changes, so use a transaction, or a lock
-/// that a panic poisons.
+/// After an error of the whole state machine or a panic, the engine starts no further call, and does not flush at the shutdown. A call, a
+/// snapshot or a flush that has already begun on another thread continues. It must not store the failed call's partial changes, so use a
+/// transaction, or a lock that a panic poisons.
 pub trait StateMachine: Send + Sync + 'static {
     /// The result of one entry, for the client that proposed it.
     type Output: Send + 'static;

@@ -10,6 +10,10 @@ pub use multiraft_engine::error::{
 #[doc(inline)]
 pub use multiraft_engine::raft::effects::Refusal;
 #[doc(inline)]
+pub use multiraft_engine::raft::membership::{DataMembers, MembershipError};
+#[doc(inline)]
+pub use multiraft_engine::raft::message::JoinRefusal;
+#[doc(inline)]
 pub use multiraft_engine::traits::LogError;
 use multiraft_engine::types::Index;
 

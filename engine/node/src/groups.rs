@@ -113,7 +113,7 @@ impl<M: StateMachine> Node<M> {
     /// returns when this node has that role.
     ///
     /// # Errors
-    /// Those of [`Self::join`].
+    /// Those of [`Self::join`]. A node that is a member in another role is refused, so a promoted learner must not repeat this call.
     pub async fn join_as<A: AsRef<str>>(
         &self,
         group: u32,
@@ -153,8 +153,8 @@ impl<M: StateMachine> Node<M> {
 
     /// Removes this node from a group, and returns when its replica is deleted. A repeated call succeeds.
     ///
-    /// If [`StateMachine::remove`] fails for this group, the call still succeeds and the node logs an error. The next start deletes that
-    /// state, and until then the group cannot be joined again.
+    /// If [`StateMachine::remove`] returns a [`machine::GroupError`](crate::machine::GroupError), the call still succeeds and the node logs
+    /// an error. The next start deletes that state, and until then the group cannot be joined again.
     ///
     /// The call waits for a quorum without a time limit, so wrap it in a timeout.
     ///

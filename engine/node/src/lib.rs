@@ -28,7 +28,8 @@ pub use memory::{InMemory, State};
 pub use multiraft_engine as engine;
 pub use multiraft_engine::raft::membership::MemberRole;
 pub use multiraft_engine::state_machine::StateMachine;
-pub use multiraft_transport::{Authentication, CertificateFiles, Secret};
+pub use multiraft_engine::types::NodeId;
+pub use multiraft_transport::{Authentication, CertificateFiles, PemFile, Secret};
 pub use node::{CallError, Node};
 pub use session::{MOST_SESSIONS, Once, Session, SessionError, SessionStore, Told, apply_once};
 pub use status::{Member, Status};
@@ -36,8 +37,9 @@ pub use status::{Member, Status};
 /// The settings that [`Builder::configure`] and [`Builder::configure_log`] change.
 pub mod settings {
     pub use multiraft_engine::config::Config;
+    pub use multiraft_engine::raft::progress::Window;
     pub use multiraft_engine::raft::read_index::ReadMode;
-    pub use multiraft_engine::raft::{CommitNotice, Limits};
+    pub use multiraft_engine::raft::{CommitNotice, Joins, Limits, OnRemoval};
     pub use multiraft_logdb::{Compression, Options as LogOptions, Writes};
 }
 
