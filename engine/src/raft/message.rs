@@ -328,8 +328,9 @@ pub struct VoteRequest {
     pub last_term: Term,
     /// Whether the leader has requested this election (thesis §3.10). Voters then respond even though their leader is alive.
     pub transfer: bool,
-    /// The index of the last configuration change that the candidate has applied. A voter whose disk was wiped compares it with the
-    /// index of its own configuration, to decide whether it may vote. See `raft/extensions/incarnation.rs`.
+    /// The index of the last configuration change that the candidate has applied. A voter may refuse a candidate whose configuration is
+    /// outdated, above all if the voter is new to the group (`raft/extensions/barrier.rs`) or its disk was wiped
+    /// (`raft/extensions/incarnation.rs`).
     pub configuration: Index,
 }
 

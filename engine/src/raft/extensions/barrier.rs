@@ -1,4 +1,4 @@
-//! The barrier: a log index that a candidate must have reached to get the vote of a joining replica.
+//! The barrier, which keeps a new, empty replica from helping to elect a candidate that lacks committed entries.
 //!
 //! A new replica is **joining** until it has installed its first snapshot from the leader. Its log is empty, so Raft alone would
 //! let it vote for any candidate. That is unsafe, because the same node id may have been a member before:
@@ -9,50 +9,43 @@
 //! 4. K returns with the old configuration, and asks J for its vote.
 //! 5. K and J are a quorum of that configuration. They elect K, and the entry is lost.
 //!
-//! J's node may have no record of its earlier replica, so J asks the group for a **barrier**:
+//! # The request
 //!
-//! - J creates its new replica, and only then sends `BarrierRequest` (`request_barrier`).
-//! - The leader confirms its commit index with a quorum that excludes J, as for a linearizable read (`on_barrier_request`,
-//!   thesis §6.4). That index covers every committed entry that J's earlier replica has acknowledged.
-//! - J records the response (`on_barrier_response`). The commit index is the **barrier's index**, and the term of the response is
-//!   the **barrier's term**. The entry at the barrier's index may have a lower term.
+//! J's node may have no record of its earlier replica, so J asks the group how far the log is committed. The response is J's **barrier**:
 //!
-//! The barrier then governs what the replica does:
+//! 1. J creates its new replica, and only then sends `BarrierRequest` (`request_barrier`).
+//! 2. The leader confirms its commit index with a quorum that excludes J, as for a linearizable read (thesis §6.4). That index covers
+//!    every committed entry that J's earlier replica has acknowledged.
+//! 3. J records the response (`on_barrier_response`). The commit index is the **barrier's index**, and the term of the response is
+//!    the **barrier's term**. The entry at the barrier's index may have a lower term.
+//!
+//! Some groups have no quorum that excludes J, for example {J, L}. L then responds on its own, with an **unconfirmed barrier**. J treats
+//! both kinds of barrier alike. `barrier/issue.rs` has the responding side, and explains why an unconfirmed barrier is safe.
+//! `barrier/readiness.rs` has the leader's check that a configuration change leaves a way to issue barriers.
+//!
+//! # The rules for a joining replica
 //!
 //! | A joining replica | Without a barrier | With a barrier |
 //! |---|---|---|
-//! | Grants a vote or a pre-vote | Never | If the candidate passes both tests below |
+//! | Installs a snapshot, which ends these rules | Never | If the snapshot reaches the barrier's index, or has a later term |
 //! | Responds to heartbeats, which confirms reads | Never | To leaders of the barrier's term or a later one |
-//! | Installs a snapshot | Never | If the snapshot reaches the barrier's index, or has a later term |
+//! | Grants a vote or a pre-vote | Never | If the candidate passes both tests below |
 //!
-//! A candidate must pass two tests:
+//! Raft's limit of one vote per term applies throughout. The two tests are:
 //!
-//! - The index of its last applied configuration change is at least the barrier's index (`accepts_candidate_configuration`).
-//! - Its log is at least as up to date as a log that ends at the barrier's term and index. The terms are compared first, and the indexes
-//!   only if the terms are equal (`is_candidate_up_to_date`, Raft §5.4.1).
+//! - **The log test** is that of Raft §5.4.1, with the barrier in place of J's last entry. The candidate's last term is compared with the
+//!   barrier's term first, and the indexes only if the terms are equal (`is_candidate_up_to_date`).
+//! - **The configuration test** requires that the candidate has applied a configuration change at or after the barrier's index
+//!   (`accepts_candidate_configuration`). An older configuration may list J because of its earlier replica, as K's does above.
 //!
-//! In step 4, suppose that K's last applied configuration change is at index 5, and that J's barrier is at index 20. J then refuses K.
+//! The change that passes the configuration test is normally the one that makes J a voter again. If that change precedes the barrier,
+//! J refuses every candidate until J has its snapshot, or the candidate has applied a further change. For a barrier at index 20:
 //!
-//! The rules in the table end when the replica installs a snapshot. Raft's limit of one vote per term applies throughout.
-//!
-//! Some groups have no quorum that excludes J, for example one that grows from {L} to {L, J}. A voter that is part of every quorum, here
-//! L, then responds on its own. This **unconfirmed barrier** has the index of L's last applied configuration change, and the term of
-//! L's last committed entry.
-//!
-//! An unconfirmed barrier may precede entries that are already committed. It is safe because L has all those entries, and J votes only
-//! for a candidate that has applied L's configuration or a later one. That leaves two cases:
-//!
-//! - The candidate's configuration was in L's log when L responded. Each quorum of such a configuration includes L, and L refuses its
-//!   vote to a candidate that lacks those entries.
-//! - The candidate's configuration was committed after L responded. That change follows those entries in the log, so the candidate
-//!   has them.
-//!
-//! This file has the joining replica's side. The submodules have the side of the other members:
-//!
-//! | Part | Subject |
+//! | The candidate's last applied configuration change | The configuration test |
 //! |---|---|
-//! | `barrier/issue.rs` | The response to a request, with a confirmed or an unconfirmed barrier |
-//! | `barrier/readiness.rs` | The configuration changes that a leader refuses because no barrier could be issued |
+//! | Is at index 5, from before J's removal, like K's | Fails |
+//! | Makes J a voter at index 20 or later | Passes |
+//! | Makes J a voter at index 18 | Fails, even if the candidate has all entries |
 //!
 //! # Restarts
 //!
@@ -202,16 +195,22 @@ impl Group {
     /// Whether the candidate's configuration is recent enough for this replica's vote. `candidate_configuration` is the index of
     /// the last configuration change that the candidate has applied.
     ///
-    /// A joining replica accepts the candidate only if `candidate_configuration` has reached the barrier's index.
+    /// A joining replica requires that `candidate_configuration` is at least the barrier's index.
     ///
-    /// A replica that has finished joining accepts the candidate in two cases: the candidate's configuration is at least as new as the
-    /// replica's, or the replica's configuration lists the candidate as a voter. A vote for any other candidate could lose entries:
+    /// A replica that has finished joining refuses the candidate only if both of these hold:
     ///
-    /// 1. The group {J, K, L} removes K, which has that change in its log but has not applied it.
-    /// 2. J and L commit more entries.
-    /// 3. J loses its replica and joins again, with an unconfirmed barrier from L. That barrier lies before the entries of step 2, so
-    ///    the join can finish without them.
-    /// 4. J and K are a quorum of K's old configuration. They elect K, which lacks the entries of step 2.
+    /// - The candidate's configuration is older than the replica's.
+    /// - The replica's configuration does not list the candidate as a voter.
+    ///
+    /// That refusal is needed because a join with an unconfirmed barrier can finish without some committed entries. In this example,
+    /// both conditions hold for K in step 5, and J's vote would lose entries:
+    ///
+    /// 1. The group {J, K, L} removes K at index 10. K has that entry, but has not applied it.
+    /// 2. J and L commit entries 11 to 15.
+    /// 3. J loses its replica, and joins again. Every quorum of {J, L} includes L, so L issues an unconfirmed barrier. Its index is 10,
+    ///    that of L's last configuration change.
+    /// 4. J installs a snapshot at index 10, which ends its join. Its configuration is {J, L}, and it lacks entries 11 to 15.
+    /// 5. K campaigns with {J, K, L}. Its log is as up to date as J's, so J and K would elect K, which lacks those entries too.
     pub(in crate::raft) fn accepts_candidate_configuration(
         &self,
         candidate: NodeId,

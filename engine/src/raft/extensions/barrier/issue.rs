@@ -1,20 +1,29 @@
 //! The response to a request for a barrier.
 //!
 //! A joining replica has an empty log, but its node may have acknowledged entries as a member before. Raft alone would let it vote for
-//! a candidate that lacks those entries. The replica therefore first requests a **barrier**: a log index that a candidate must have
-//! reached to get its vote. A barrier also has a term, and the replica rejects leaders of earlier terms.
+//! a candidate that lacks those entries. The replica therefore first requests a **barrier**, which is a term and a log index. It then
+//! votes only for a candidate whose log and last applied configuration change both reach the barrier. It also rejects leaders of earlier
+//! terms. The parent module has these rules.
 //!
-//! Normally the barrier is the leader's commit index, confirmed by a quorum that excludes the joining replica.
+//! Normally the barrier is the leader's term and commit index, confirmed by a quorum that excludes the joining replica.
 //!
-//! # A barrier without a quorum
+//! # The unconfirmed barrier
 //!
-//! Suppose that a group grows directly from {A} to {A, B}. No quorum excludes B, so none can confirm B's barrier. However, A is part
-//! of every quorum, so A knows every committed configuration change. A therefore **issues** a barrier on its own, even if it does not lead:
+//! Suppose that a group grows directly from {L} to {J, L}. No quorum excludes J, so none can confirm J's barrier. However, L is part
+//! of every quorum, so L has every committed entry. L therefore **issues** an **unconfirmed barrier** on its own, even if it does not lead:
 //!
-//! - The barrier's index is the index of A's last applied configuration change.
-//! - The barrier's term is the term of A's last committed entry.
+//! - The barrier's index is the index of L's last applied configuration change.
+//! - The barrier's term is the term of L's last committed entry.
 //!
-//! The parent module explains why this barrier is safe, although it may precede committed entries.
+//! L does so only if it is part of every quorum of its applied configuration, and of each later configuration in its log.
+//!
+//! Entries after the barrier's index may already be committed, and J does not check that a candidate has them. However, J votes only
+//! for a candidate that has applied L's configuration or a later one. Such a candidate cannot win without those entries:
+//!
+//! - If the candidate's configuration was in L's log when L responded, each of its quorums includes L, by the condition above.
+//!   L refuses its vote to a candidate that lacks those entries.
+//! - Otherwise, the candidate's configuration was committed after L responded. That change follows those entries in the log, so the
+//!   candidate has them.
 
 use crate::raft::membership::Configuration;
 use crate::raft::quorum::{VoteResult, majority_vote};
@@ -47,7 +56,7 @@ impl Group {
 
     /// Sends the voter `to` a barrier that no quorum has confirmed, if this replica is part of every quorum. Returns whether it did.
     ///
-    /// This replica must also be part of every quorum of each configuration that is in its log but not yet applied. Otherwise:
+    /// The quorums of each configuration that is in the log but not yet applied must include this replica too. Otherwise:
     ///
     /// 1. This replica appends the addition of a third voter, and fails.
     /// 2. The other two commit that change and further entries.

@@ -1,8 +1,8 @@
 //! A leader's check that a configuration change leaves enough replicas that can vote. `can_issue_barriers_for` is the entry point.
 //!
 //! A new replica has an empty log, but an earlier replica on its node may have acknowledged entries. The new replica therefore votes
-//! only after it has received a **barrier**: a log index that covers those entries. It then votes only for candidates that have
-//! reached that index. A voter is **ready** if it can vote without waiting for a barrier.
+//! only after it has received a **barrier**: a log index by which it recognises candidates that may lack those entries (see the parent
+//! module). A voter is **ready** if it can vote without waiting for a barrier.
 //!
 //! The group issues a barrier in one of two ways:
 //!
