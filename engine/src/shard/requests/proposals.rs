@@ -82,8 +82,8 @@ impl<P, R> Replica<P, R> {
         else {
             return false;
         };
-        // `Room::Busy` means that the log is slow, which is no reason to refuse. The unrelated `Refusal::Busy` means that the shard has
-        // too many uncommitted bytes.
+        // `Room::Busy` means that the log is slow. That case needs no check here, because the core then refuses each non-empty command
+        // itself, with `Refusal::Busy` (`Group::append_proposal`).
         let reason = match turn.log_space_for(self.group) {
             Room::Free | Room::Busy => turn.is_over_uncommitted_budget.then_some(Refusal::Busy),
             Room::Full => Some(Refusal::DiskFull),

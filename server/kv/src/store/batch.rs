@@ -6,6 +6,7 @@
 //! 2. The *settings*: leases, users, roles, the group's name, alarms and options.
 //! 3. The *lease checkpoint*, which has the time since each lease's last renewal, so that a new leader does not restart the TTLs.
 //! 4. The *summary*, which has the group's applied index, revisions, checksums and totals.
+//! 5. The running total of the bytes of deleted changes (`DELETED_BYTES`), for garbage collection. `commit` adds this row itself.
 
 use lsm_tree::{AbstractTree, AnyIngestion, AnyTree};
 

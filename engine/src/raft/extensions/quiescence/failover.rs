@@ -26,7 +26,8 @@ const NEXT_TICK: u32 = 1;
 impl Group {
     /// Begins the failover if the leader that has quiesced this follower is among the `silent` nodes.
     ///
-    /// The caller runs this check before the replica handles `input`. The replica acts only if it is awake, or if `input` wakes it.
+    /// The shard runs this check before it passes `input` to the replica. Its periodic tick is the exception: the check then runs after
+    /// the tick (`shard/ticks.rs`). The replica acts only if it is awake, or if `input` wakes it.
     pub(crate) fn check_leader_silence(&mut self, silent: &[NodeId], input: &Input) {
         let Some(leader) = self
             .quiescence
