@@ -33,8 +33,8 @@ pub struct Limits {
     pub append_bytes: usize,
     /// The maximum size of one proposal. It must be far below the maximum size of a block.
     pub proposal_bytes: usize,
-    /// The total size of unapplied proposals above which a leader refuses more. Despite the name, committed proposals count too,
-    /// until they are applied.
+    /// The total size of unapplied proposals above which a leader refuses more. A proposal counts until it is applied, even
+    /// after it is committed.
     pub uncommitted_bytes: usize,
     /// The size of the cache of recent blocks. A block stays cached even above this size until it is both durable and queued for
     /// the state machine.

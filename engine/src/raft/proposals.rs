@@ -120,8 +120,8 @@ impl Group {
         self.send_propose_response(from, first_request, count, Err(reason));
     }
 
-    /// Returns the total size of the *unapplied* proposals in a leader's log. Despite the name, that includes committed ones.
-    /// Returns 0 on any other replica.
+    /// Returns the total size of the proposals that a leader has appended and not applied yet, whether or not they are committed.
+    /// `Limits::uncommitted_bytes` limits this size. Returns 0 on any other replica.
     pub fn uncommitted_bytes(&self) -> usize {
         match &self.role {
             Role::Leader(leader) => leader.reserved_bytes(),
@@ -153,13 +153,16 @@ impl Group {
 
     /// Appends a configuration change that a peer has forwarded.
     ///
-    /// A change can be conditional: it then applies only if its `expected` index equals `membership.index`, the index of the last applied
-    /// change.
+    /// A change with an `expected` index is conditional. The leader compares `expected` with `membership.index`, the index of the last
+    /// applied change:
     ///
-    /// The condition is weaker for a peer that requests its own removal: no change may have been applied after `expected`. Such a peer may
-    /// have lost its log ([`super::extensions::quarantine`]), so it knows only a recent commit index, and not the index of the last
-    /// change. The leader therefore lowers `expected` to `membership.index`. For example, `expected` 90 passes if the last change is at
-    /// index 70, and fails if it is at index 95.
+    /// - A peer's request for its own removal needs `membership.index <= expected`: the membership has not changed after `expected`.
+    /// - Any other change needs `membership.index == expected`.
+    ///
+    /// The first rule serves a peer without a usable log, which is either still joining the group or
+    /// [quarantined](super::extensions::quarantine). Such a peer does not know the index of the last change, so it sends a recent log index
+    /// that it has learned from the group. `append_conf_change` tests only for equality, so this function lowers a higher `expected`
+    /// to `membership.index`. For example, `expected` 90 passes if the last change is at index 70, and fails if it is at index 95.
     pub(super) fn on_forwarded_conf_change(
         &mut self,
         from: NodeId,
@@ -210,8 +213,8 @@ impl Group {
             return;
         }
         if let Ok(index) = outcome {
-            // A replica that is still joining the group has no log, so it remembers the highest index that a leader has reported. It sends
-            // that index as `expected` if it later asks for its own removal: see `on_forwarded_conf_change`.
+            // A replica that is still joining the group has no log, so it remembers the highest index that a leader has reported. If it
+            // later asks for its own removal, that index is the request's condition (`expected` in `on_forwarded_conf_change`).
             self.lifecycle.record_leader_index_if_joining(index);
         }
         for offset in 0..u64::from(count) {
@@ -270,14 +273,17 @@ impl Group {
             // After a restart, the log is first scanned for configuration changes, because one of them may remove this leader.
             return Err(Refusal::NoLeader);
         }
-        // The proposal is refused if the unapplied proposals would exceed their size limit.
+        // The total size of the unapplied proposals is limited. This call adds the proposal's size to the total, or refuses the proposal.
         leader.reserve_bytes(
             self.log.applied(),
             payload.len(),
             self.limits.uncommitted_bytes,
         )?;
+        // `stage` appends the entry in memory. The log later encodes consecutive staged entries as one *block*, the unit in which
+        // entries are written, sent and applied.
         let starts_block = !self.log.has_staged_command();
         let index = self.log.stage(self.hard_state.term, kind, payload);
+        // The leader records the entry's index, so that it can subtract the size from the total when that index is applied.
         leader.assign_reservation(index, starts_block);
         leader.schedule_for_all(Wanted::Append);
         Ok(index)

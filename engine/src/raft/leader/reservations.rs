@@ -47,8 +47,10 @@ impl Leader {
         self.reserved_bytes
     }
 
-    /// Assigns the last reservation to the entry at `index`. The entries of one block are applied together, so they share a record.
-    /// `starts_block` is whether the entry is the first of its block.
+    /// Assigns the last reservation to the entry at `index`.
+    ///
+    /// A *block* is a run of consecutive entries that are applied together, so its commands share one record in `reservations`.
+    /// `starts_block` is false if the entry follows a command in the same block, and then extends that command's record.
     pub(in crate::raft) fn assign_reservation(&mut self, index: Index, starts_block: bool) {
         let mut bytes = std::mem::take(&mut self.unassigned_bytes);
         if !starts_block && let Some((_, earlier_bytes)) = self.reservations.pop_back() {
