@@ -20,8 +20,9 @@ impl<M: StateMachine> Node<M> {
     /// Returns a group's committed entries from the index `from` on, as [`StateMachine::apply`] has received them. They include no-ops
     /// and configuration changes. The first entry of a log has the index 1.
     ///
-    /// A command of a [session](Self::propose_once) appears with its envelope, and once for each attempt that was logged. Pass the payloads of
-    /// the whole log to [`apply_once`](crate::apply_once) with a store of your own to get each command once.
+    /// A command of a [session](Self::propose_once) appears with a prefix that has its session id and sequence number. It appears once for
+    /// each attempt that was logged. Pass the payloads of the whole log to [`apply_once`](crate::apply_once) with a store of your own to
+    /// get each command once.
     ///
     /// The result ends at this node's applied index, or after about 1 MiB. It is empty if `from` is not applied yet. To follow a log,
     /// [wait](Self::wait_applied) for the next index, and call again.

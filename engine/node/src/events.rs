@@ -133,8 +133,8 @@ impl<M: StateMachine> Node<M> {
     /// Waits until this node has stopped serving, and returns the cause. The call never returns on a healthy node, and a
     /// [shutdown](Self::shut_down) is no failure.
     ///
-    /// A failed node refuses all requests and closes its connections, and its peers elect other leaders. The process keeps running. A service should therefore
-    /// wait for this call beside its own work, and then shut the node down and exit.
+    /// A failed node refuses all requests and closes its connections, and its peers elect other leaders. The process keeps running.
+    /// A service should therefore wait for this call beside its own work, and then shut the node down and exit.
     pub async fn failed(&self) -> NodeFailure {
         match wait_for_failure(&mut self.host.watch_failure()).await {
             Some(failure) => failure,

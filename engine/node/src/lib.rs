@@ -3,6 +3,10 @@
 //! The reference starts at [`Node`]. Your state implements [`State`] if it is in memory, or [`StateMachine`] if it has its own storage.
 //! The [`testkit`] tests both kinds.
 //!
+//! Client sessions make a retried command take effect at most once. [`Once`] is the wrapper that adds sessions to a [`State`], and
+//! [`apply_once`] adds them to a [`StateMachine`]. Both return a [`Told`], which is the response to the client: the command's output, a new
+//! session's id, or the reason why there is no output. [`MOST_SESSIONS`] is the maximum number of sessions in a group.
+//!
 // The file is a link to `docs/embedding.md`, so that a package includes it.
 #![doc = include_str!("../guide.md")]
 #![forbid(unsafe_code)]
