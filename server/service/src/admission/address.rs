@@ -145,8 +145,8 @@ impl FrameBalance {
             Outcome::ChargedToGroup => {
                 BALANCE_PER_UNIT + to_balance(bytes / BYTES_PER_CREDITED_FRAME)
             }
-            Outcome::Failed => -BALANCE_PER_UNIT,
-            Outcome::ChargedToConnection | Outcome::Rejected => {
+            Outcome::ChargedOneUnit => -BALANCE_PER_UNIT,
+            Outcome::ChargedBySize | Outcome::RejectedAndChargedBySize => {
                 -BALANCE_PER_UNIT * (1 + to_balance(bytes / DECODED_BYTES_PER_UNIT))
             }
         });
@@ -191,12 +191,12 @@ pub(crate) enum Outcome {
     ChargedToGroup,
     /// The call succeeded, but does not count against a group's rate limit as a whole: it has a request stream, or does not access a
     /// group's data. It costs the connection one unit, and more for a large message.
-    ChargedToConnection,
+    ChargedBySize,
     /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
     /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.
-    Failed,
+    ChargedOneUnit,
     /// The call failed with any other error. Its request may have been decoded at no cost to a group, so its size is charged too.
-    Rejected,
+    RejectedAndChargedBySize,
 }
 
 impl Outcome {
@@ -206,8 +206,8 @@ impl Outcome {
             Code::Cancelled
             | Code::DeadlineExceeded
             | Code::ResourceExhausted
-            | Code::Unavailable => Self::Failed,
-            _ => Self::Rejected,
+            | Code::Unavailable => Self::ChargedOneUnit,
+            _ => Self::RejectedAndChargedBySize,
         }
     }
 }
@@ -382,8 +382,12 @@ mod tests {
         tenants.of_address(FROM).set_quota(1);
         let floods: [fn(&mut FrameLimiter); 3] = [
             |limiter| limiter.count(&PING.repeat(4000)),
-            |limiter| (0..200).for_each(|_| limiter.balance.on_call(0, Outcome::Failed)),
-            |limiter| limiter.balance.on_call(4 << 20, Outcome::Rejected),
+            |limiter| (0..200).for_each(|_| limiter.balance.on_call(0, Outcome::ChargedOneUnit)),
+            |limiter| {
+                limiter
+                    .balance
+                    .on_call(4 << 20, Outcome::RejectedAndChargedBySize)
+            },
         ];
         for flood in floods {
             let mut limiter = limiter(&tenants);
@@ -460,7 +464,7 @@ mod tests {
         for (outcome, decoded, is_free) in [
             (Outcome::ChargedToGroup, VALUE_BYTES, true),
             (Outcome::ChargedToGroup, 10, false), // the rest is padding
-            (Outcome::Rejected, VALUE_BYTES, false),
+            (Outcome::RejectedAndChargedBySize, VALUE_BYTES, false),
         ] {
             let usage = ConnectionBudgets::new(8, 8, 8 << 20, 4 << 20).new_usage(FROM);
             let mut limiter =

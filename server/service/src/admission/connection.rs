@@ -182,7 +182,7 @@ impl ConnectionUsage {
             request_memory: Mutex::default(),
             peak_request_bytes: AtomicUsize::new(0),
             decoding: Mutex::default(),
-            outcome: Mutex::new(Outcome::Failed),
+            outcome: Mutex::new(Outcome::ChargedOneUnit),
             group: OnceLock::new(),
         })
     }
@@ -307,7 +307,7 @@ impl OpenCall {
     pub fn balance_if_accepted(&self) -> Option<&FrameBalance> {
         matches!(
             *self.outcome.lock(),
-            Outcome::ChargedToGroup | Outcome::ChargedToConnection
+            Outcome::ChargedToGroup | Outcome::ChargedBySize
         )
         .then(|| self.balance())
     }

@@ -184,9 +184,7 @@ impl RequestBody {
             // No group's rate limit covers gRPC reflection, so the connection pays for each message as for a separate call.
             let bytes = self.framing.largest_bytes;
             (0..completed_messages).for_each(|_| {
-                self.call
-                    .balance()
-                    .on_call(bytes, Outcome::ChargedToConnection);
+                self.call.balance().on_call(bytes, Outcome::ChargedBySize);
             });
         } else if let Some(balance) = self.call.balance_if_accepted() {
             // The listener has already deducted this frame. Only a stream whose response has started without an error gets a refund.

@@ -122,7 +122,7 @@ mod tests {
             reservations: None,
             deadline: None,
             is_node_api: false,
-            outcome: Outcome::ChargedToConnection,
+            outcome: Outcome::ChargedBySize,
             is_refused_by_failed_node: false,
             is_retryable_once_started: false,
         };
@@ -138,7 +138,7 @@ mod tests {
             reservations: None,
             deadline: Some(Box::pin(tokio::time::sleep(Duration::from_millis(millis)))),
             is_node_api,
-            outcome: Outcome::ChargedToConnection,
+            outcome: Outcome::ChargedBySize,
             is_refused_by_failed_node: false,
             is_retryable_once_started: false,
         };
