@@ -85,14 +85,14 @@ pub enum Action {
     /// [`Input::NoResponse`].
     CheckPeer(NodeId, CheckKind),
     /// Send a notice about disk space to a peer. The notice consists of these requests, which are sent in order. The outcome is
-    /// always [`Input::Notified`], even after a failure.
-    Notify(NodeId, Arc<[PeerRequest]>),
-    /// Read the replication progress of groups that this node leads. The outcome is [`Input::Visited`].
-    Visit(Scope),
+    /// always [`Input::DiskNoticeSent`], even after a failure.
+    SendDiskNotice(NodeId, Arc<[PeerRequest]>),
+    /// Read the replication progress of groups that this node leads. The outcome is [`Input::ReplicationProgress`].
+    ReadReplicationProgress(Scope),
     /// Check that this node's follower in the group keeps up, by waiting for it to apply a read index. The outcome is
     /// [`Input::TestPassed`] or [`Input::TestFailed`].
     TestFollower(GroupId),
-    /// List the followers that have open client streams, and whose groups are not quiesced. The outcome is [`Input::Listed`].
+    /// List the followers that have open client streams, and whose groups are not quiesced. The outcome is [`Input::WatchedFollowers`].
     ListWatchedFollowers,
     /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),
@@ -206,8 +206,10 @@ impl Health {
             .step(context, &self.peers, &mut verdicts, &mut actions);
         self.shift_leadership(context, &verdicts, &mut actions);
         let is_ready = self.last.unready.is_none();
-        let weakened = (self.lost_replicas).step(context, is_ready, &self.peers, &mut verdicts);
-        verdicts.unready = (self.readiness).step(context, &verdicts, weakened, &mut actions);
+        let group_lacking_voter =
+            (self.lost_replicas).step(context, is_ready, &self.peers, &mut verdicts);
+        verdicts.unready =
+            (self.readiness).step(context, &verdicts, group_lacking_voter, &mut actions);
         let changes = self.journal.step(context, &self.last, &verdicts);
         actions.extend(changes.into_iter().map(Action::Log));
 
@@ -226,13 +228,15 @@ impl Health {
             match input {
                 Input::Responded(peer, health) => self.peers.on_response(now, peer, health),
                 Input::NoResponse(peer) => self.peers.on_no_response(peer),
-                Input::Notice(peer, notice) => self.full_disks.on_notice(now, peer, &notice),
-                Input::Notified(peer) => self.full_disks.on_notified(peer),
+                Input::DiskNoticeReceived(peer, notice) => {
+                    self.full_disks.on_notice(now, peer, &notice)
+                }
+                Input::DiskNoticeSent(peer) => self.full_disks.on_notice_sent(peer),
                 Input::TestPassed(group) => self.followers.on_passed(now, group),
                 Input::TestFailed(group) => self.followers.on_failed(now, group),
-                Input::Listed(groups) => self.followers.on_listed(&groups),
-                Input::LostEarlier(groups) => self.lost_replicas.resume(now, groups),
-                Input::Visited(scope, groups) => {
+                Input::WatchedFollowers(groups) => self.followers.draw_sample(&groups),
+                Input::ReplicasLostBeforeRestart(groups) => self.lost_replicas.resume(now, groups),
+                Input::ReplicationProgress(scope, groups) => {
                     self.progress.on_visit(now, &groups);
                     all_led_groups = (scope == Scope::All).then_some(groups);
                 }

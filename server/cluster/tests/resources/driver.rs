@@ -166,22 +166,30 @@ impl World {
     fn act(&mut self, id: NodeId, action: Action) {
         match action {
             Action::CheckPeer(peer, question) => self.ask(id, peer, question),
-            Action::Notify(peer, parts) => {
+            Action::SendDiskNotice(peer, parts) => {
                 for part in parts.iter() {
                     if self.carries(id, peer, part.encoded_len()) {
-                        self.deliver(peer, Duration::ZERO, Input::Notice(id, part.clone().into()));
+                        self.deliver(
+                            peer,
+                            Duration::ZERO,
+                            Input::DiskNoticeReceived(id, part.clone().into()),
+                        );
                     }
                 }
-                self.deliver(id, Duration::ZERO, Input::Notified(peer));
+                self.deliver(id, Duration::ZERO, Input::DiskNoticeSent(peer));
             }
-            Action::Visit(scope) => {
+            Action::ReadReplicationProgress(scope) => {
                 let led = self
                     .led_by(id)
                     .into_iter()
                     .map(|group| self.progress(id, group));
                 let lags = |led: &LedGroup| led.followers.iter().any(|it| it.matched < led.commit);
                 let groups = led.filter(|led| scope == Scope::All || lags(led)).collect();
-                self.deliver(id, Duration::ZERO, Input::Visited(scope, groups));
+                self.deliver(
+                    id,
+                    Duration::ZERO,
+                    Input::ReplicationProgress(scope, groups),
+                );
             }
             Action::TestFollower(group) if self.applies_read_index(id, group) => {
                 self.deliver(id, Duration::ZERO, Input::TestPassed(group));
@@ -189,7 +197,7 @@ impl World {
             Action::TestFollower(group) => self.deliver(id, READ_TIMEOUT, Input::TestFailed(group)),
             Action::ListWatchedFollowers => {
                 let groups = View(self, id).groups();
-                self.deliver(id, Duration::ZERO, Input::Listed(groups));
+                self.deliver(id, Duration::ZERO, Input::WatchedFollowers(groups));
             }
             Action::Shift(shift) => self.shift(id, shift),
             Action::Transfer(group, heir) => {

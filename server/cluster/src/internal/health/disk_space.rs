@@ -113,7 +113,7 @@ impl FullDisks {
     }
 
     /// Records that a notice to `peer` is no longer in flight.
-    pub fn on_notified(&mut self, peer: NodeId) {
+    pub fn on_notice_sent(&mut self, peer: NodeId) {
         self.sending.remove(&peer);
     }
 
@@ -267,7 +267,7 @@ impl FullDisks {
                 self.sent.remove(&peer);
             }
             let parts = parts.get_or_insert_with(|| self.own_notice.parts());
-            actions.push(Action::Notify(peer, Arc::clone(parts)));
+            actions.push(Action::SendDiskNotice(peer, Arc::clone(parts)));
         }
     }
 }

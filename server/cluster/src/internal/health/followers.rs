@@ -43,7 +43,7 @@ pub(super) struct Followers {
 
 impl Followers {
     /// Draws the next sample from the sorted list of the followers that have open streams.
-    pub fn on_listed(&mut self, groups: &[GroupId]) {
+    pub fn draw_sample(&mut self, groups: &[GroupId]) {
         let (earlier, later) =
             groups.split_at(groups.partition_point(|group| Some(*group) <= self.last_sampled));
         let size = if self.behind.is_empty() {

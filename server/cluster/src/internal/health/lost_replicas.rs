@@ -62,12 +62,12 @@ impl LostReplicas {
                 self.lost.entry(group).or_insert(now);
             }
         }
-        self.lost.retain(|&group, led_at| {
+        self.lost.retain(|&group, had_leader_at| {
             let Some(recorded) = observed.lookups.recorded_voters(group) else {
                 return false;
             };
             let replica = observed.lookups.replica(group);
-            let is_refilled = if recorded.voters.contains(&context.settings.node) {
+            let is_voter_restored = if recorded.voters.contains(&context.settings.node) {
                 matches!(replica.standing, Standing::Current | Standing::Witness)
             } else {
                 recorded.is_complete
@@ -77,14 +77,15 @@ impl LostReplicas {
                 ..Configuration::default()
             };
             if peers.any_knows_leader(group, &members, Duration::ZERO) {
-                *led_at = now;
+                *had_leader_at = now;
             }
-            !is_refilled
+            !is_voter_restored
         });
         verdicts.lost_replicas = self.lost.keys().copied().collect();
         let lost = self.lost.iter();
-        let working = lost.filter(|(_, led_at)| now < **led_at + LEADERLESS_GRACE_TIME);
-        working.map(|(group, _)| *group).find(|group| {
+        let with_leader =
+            lost.filter(|(_, had_leader_at)| now < **had_leader_at + LEADERLESS_GRACE_TIME);
+        with_leader.map(|(group, _)| *group).find(|group| {
             let recorded = observed.lookups.recorded_voters(*group);
             recorded.is_some_and(|recorded| !recorded.may_be_unstarted)
         })

@@ -92,19 +92,19 @@ pub enum Input {
     /// A health check or probe of this peer has failed.
     NoResponse(NodeId),
     /// A peer's notice about full disks.
-    Notice(NodeId, Box<PeerRequest>),
+    DiskNoticeReceived(NodeId, Box<PeerRequest>),
     /// This node has finished sending its notice to a peer.
-    Notified(NodeId),
+    DiskNoticeSent(NodeId),
     /// The local follower of this group has passed a self-test: it has obtained a read index, and applied its log up to it in time.
     TestPassed(GroupId),
     /// The local follower of this group has failed that self-test.
     TestFailed(GroupId),
     /// The followers that have open client streams, and whose groups are not quiesced. The list is sorted.
-    Listed(Vec<GroupId>),
+    WatchedFollowers(Vec<GroupId>),
     /// The replication progress of the groups that this node leads. `Scope` says which were read: all groups, or only lagging ones.
-    Visited(Scope, Vec<LedGroup>),
+    ReplicationProgress(Scope, Vec<LedGroup>),
     /// The groups of [`Verdicts::lost_replicas`](super::Verdicts::lost_replicas) before the node's restart.
-    LostEarlier(Vec<GroupId>),
+    ReplicasLostBeforeRestart(Vec<GroupId>),
 }
 
 /// The state of the disk, as the log and the store report it.

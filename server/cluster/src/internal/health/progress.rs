@@ -160,7 +160,7 @@ impl Progress {
         };
         if !self.is_visiting && context.now >= self.visited_at + period {
             self.is_visiting = true;
-            actions.push(Action::Visit(scope));
+            actions.push(Action::ReadReplicationProgress(scope));
         }
     }
 

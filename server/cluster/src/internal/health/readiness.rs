@@ -71,13 +71,13 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// Returns the most serious reason why the node is not ready, or `None` if it is ready. `weakened` is a working group that
+    /// Returns the most serious reason why the node is not ready, or `None` if it is ready. `group_lacking_voter` is a working group that
     /// has lost its voter on this node.
     pub fn step(
         &mut self,
         context: StepContext,
         verdicts: &Verdicts,
-        weakened: Option<GroupId>,
+        group_lacking_voter: Option<GroupId>,
         actions: &mut Vec<Action>,
     ) -> Option<Unready> {
         self.unadmitted.update(
@@ -101,7 +101,8 @@ impl Readiness {
                 self.group_awaiting_admission(context)
                     .map(Unready::NotAdmitted)
             })
-            .or(weakened.map(|group| Unready::LostReplica(group, verdicts.lost_replicas.len())))
+            .or(group_lacking_voter
+                .map(|group| Unready::LostReplica(group, verdicts.lost_replicas.len())))
     }
 
     /// Whether the node is still starting, or has started less than `STARTUP_GRACE_TIME` ago.

@@ -310,7 +310,9 @@ fn samples_find_a_watched_follower_that_is_behind_and_its_streams_end() {
     let mut script = Script::new(vec![follower; 1000]);
     script.has_streams = true;
     script.respond = |action| match *action {
-        Action::ListWatchedFollowers => Some(Input::Listed((0..1000).map(GroupId).collect())),
+        Action::ListWatchedFollowers => {
+            Some(Input::WatchedFollowers((0..1000).map(GroupId).collect()))
+        }
         Action::TestFollower(SLOW) => Some(Input::TestFailed(SLOW)),
         Action::TestFollower(group) => Some(Input::TestPassed(group)),
         _ => None,

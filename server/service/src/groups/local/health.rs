@@ -134,7 +134,7 @@ impl HostBackend {
 
     /// Queues a peer's notice about its disk space. If the peer's disk has become full, or is no longer full, a step runs at once.
     pub(super) fn on_notice(&self, from: NodeId, notice: &PeerRequest) {
-        let input = Input::Notice(from, Box::new(notice.clone()));
+        let input = Input::DiskNoticeReceived(from, Box::new(notice.clone()));
         self.monitor.inputs.lock().push(input);
         let was_full = self.verdicts().full_nodes.contains(&from);
         if notice.lacks_room() != was_full {

@@ -33,7 +33,10 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
     let mut ticks = interval(STEP_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut lost_file, lost_earlier) = LostFile::open(Path::new(&node.about.data_dir));
-    monitor.inputs.lock().push(Input::LostEarlier(lost_earlier));
+    monitor
+        .inputs
+        .lock()
+        .push(Input::ReplicasLostBeforeRestart(lost_earlier));
     // Request handlers also run steps, possibly before this loop. The flag tells the state machine that the loop has started.
     monitor.stepper.lock().has_driver = true;
     loop {
@@ -64,10 +67,10 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::CheckPeer(peer, kind) => {
                     drop(tasks.spawn_boxed(check_peer(node.clone(), peer, kind)));
                 }
-                Action::Notify(peer, parts) => {
+                Action::SendDiskNotice(peer, parts) => {
                     drop(tasks.spawn_boxed(send_disk_notice(node.clone(), peer, parts)));
                 }
-                Action::Visit(scope) => {
+                Action::ReadReplicationProgress(scope) => {
                     drop(tasks.spawn_boxed(read_replication_progress(node.clone(), scope)));
                 }
                 Action::TestFollower(group) => {
@@ -120,7 +123,7 @@ async fn send_disk_notice(node: NodeParts, peer: NodeId, parts: Arc<[PeerRequest
             break;
         }
     }
-    Input::Notified(peer)
+    Input::DiskNoticeSent(peer)
 }
 
 /// Sends a request to a peer, at the address that the transport knows, or else at the address in the cluster's metadata.
@@ -155,7 +158,7 @@ async fn list_watched_followers(node: NodeParts) -> Input {
     let followers = active.filter(|summary| summary.leader != Some(node.about.node));
     let groups = followers.map(|summary| summary.group);
     let outages = &node.gate.outages;
-    Input::Listed(
+    Input::WatchedFollowers(
         groups
             .filter(|group| outages.has_streams_of(*group))
             .collect(),
@@ -177,11 +180,11 @@ async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
         }
     };
     if groups.is_empty() {
-        return Input::Visited(scope, Vec::new()); // `status` would take an empty list to mean all groups
+        return Input::ReplicationProgress(scope, Vec::new()); // `status` would take an empty list to mean all groups
     }
     let statuses = node.host.status(&groups).await;
     let led_groups = statuses
         .iter()
         .filter(|status| status.leader == Some(node.about.node));
-    Input::Visited(scope, led_groups.map(LedGroup::from).collect())
+    Input::ReplicationProgress(scope, led_groups.map(LedGroup::from).collect())
 }
