@@ -10,7 +10,7 @@
 //! The fence of a group that is deleted, or that a restored group replaces, also *seals* it: the group then refuses all clients.
 //!
 //! ```text
-//! delete, rename, replace ─▶ the record holds the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
+//! delete, rename, replace ─▶ the record reserves the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
 //! ```
 
 use multiraft_proto::cluster::GroupRecord;

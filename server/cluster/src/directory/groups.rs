@@ -489,7 +489,8 @@ impl Directory {
 
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     ///
-    /// `pending.purges` makes the purge follow as soon as the fence is committed.
+    /// An immediate deletion, or that of a group that is still being created, sets `pending.purges`. The purge then follows as soon as
+    /// the fence is committed.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         // A name that no live group has refers to the most recently deleted group with that name.
         let old = self.find_ordinary_group(&request.group).or_else(|status| {

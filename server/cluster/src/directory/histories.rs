@@ -83,7 +83,8 @@ impl Directory {
     /// Whether a report is credible, which means that it comes from the history that the record should follow.
     ///
     /// A report must refer to the current record, and must not include an outcast. This holds even for a report with a high epoch.
-    /// The epoch is derived from the term, and outcasts may learn the winning side's term while they are being removed.
+    /// A high epoch proves nothing, because the epoch is derived from the term, and outcasts may learn the winning side's term while
+    /// they are being removed.
     pub(super) fn is_credible(&self, record: &GroupRecord, sighting: &Sighting) -> bool {
         let includes_outcast = record
             .outcasts

@@ -33,7 +33,7 @@ fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
     group.predecessor == old.group_id && is_import(group)
 }
 
-/// Whether a group was imported for a tenant, and does not serve that tenant yet.
+/// Whether a group is an import: it receives or holds the data of a backup, and has not taken over its tenant yet.
 pub fn is_import(group: &GroupRecord) -> bool {
     group.predecessor != 0 && !is_sealed(group) && group.name == import_name(group.group_id)
 }

@@ -10,8 +10,9 @@
 //! The directory's planner changes voters by *moves*. A move adds the node `to`, first as a learner, and removes the node `from`. Id 0
 //! in either field means none. The operator places the voters of a *pinned* group by hand, so such a group has no moves.
 //!
-//! A *forced recovery* lets a group that has lost its quorum continue with its surviving members. The members that it leaves out are
-//! *outcasts*. If they return, they may continue a rival history of the same group.
+//! A *quorum recovery* forces a group that has lost its quorum to continue with its surviving members. The members that it leaves out
+//! are *outcasts*. If they return, they may continue a *rival* history of the same group, so that two leaders report. A report is
+//! *credible* if it refers to the current record, and comes from the history that the record should follow (see `histories.rs`).
 
 use std::collections::BTreeMap;
 
@@ -83,13 +84,14 @@ impl Directory {
             return record_for_adoption(sighting);
         };
         let old = &old.clone();
-        // A report that may come from a rival history is not applied. The voters in the record are instead asked to prove their quorum
-        // by committing an entry.
+        // Only a credible report is applied. If another report shows a rival history, the voters in the record are asked to prove their
+        // quorum by committing an entry.
         if !self.is_credible(old, sighting) {
             return self.challenge_recorded_voters(old, sighting);
         }
         let mut new = old.clone();
-        // This report's history has won, so the nodes of any other history become outcasts. The epoch counts the forced recoveries.
+        // The record follows the reported history from now on. The nodes that belong only to another history become outcasts. The
+        // record's epoch, which each quorum recovery raises, is updated too.
         record_outcasts_and_epoch(&mut new, sighting, self.rivals.remove(&sighting.group_id));
         if old.state() == State::Creating {
             new.set_state(State::Active);
@@ -120,8 +122,11 @@ impl Directory {
             progress.waits_for.clone_from(&sighting.waits_for);
         }
         // A *fence* is an entry in the group's own log that announces its rename or deletion. The record lists the fence as pending
-        // until a report confirms it (`is_fenced`). The exception is a group that a restored group (`successor`) is about to replace:
-        // `finish_sealed_replacement` handles its fence.
+        // until a report confirms that the entry is committed (`is_fenced`).
+        //
+        // A restore from a backup also uses a fence, to close the old group to clients before the restored group (`successor`) replaces
+        // it. The old group is *live* (not deleted) until then. Its fence stays pending here, because `finish_sealed_replacement` clears
+        // it in the transaction that swaps the two groups.
         let is_being_replaced = old.successor != 0 && is_live(old);
         if sighting.is_fenced && !is_being_replaced {
             new = without_pending_fence(new);
@@ -138,8 +143,8 @@ impl Directory {
             let Some(old) = changed.get(&id).or(self.catalog.group(id)) else {
                 continue;
             };
-            // A new report counts only if the record still has the revision that the report names. A report that was kept from an
-            // earlier tick has passed this check, and has `None`.
+            // A new report counts only if the record still has the revision that the reporting node has seen. A report that an earlier
+            // tick has accepted and kept (see below) has no revision, and skips this check.
             let is_outdated = reported_revision.is_some_and(|revision| revision != old.revision);
             if is_outdated || old.state() == State::Purged {
                 continue;
@@ -163,6 +168,7 @@ impl Directory {
                 new.r#move = current_move.or(Some(removal));
                 // The report is kept until the undone move has ended. Otherwise the planner could start that move again before the
                 // node's next report, and the move would be started and undone for ever.
+                // The kept report has no revision (`None`), because undoing the move changes the record's revision.
                 if current_move.is_some_and(|current| current.from != node) {
                     self.missing_replicas.insert((id, node), None);
                 }

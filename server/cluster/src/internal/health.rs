@@ -84,15 +84,15 @@ pub enum Action {
     /// Send a peer a health check, or a minimal request that only tests the network path. The outcome is [`Input::Responded`] or
     /// [`Input::NoResponse`].
     CheckPeer(NodeId, CheckKind),
-    /// Send a notice about disk space to a peer. The notice consists of these requests, which are sent in order. The outcome is
-    /// always [`Input::DiskNoticeSent`], even after a failure.
+    /// Send this node's notice about full disks to a peer. The notice consists of these requests, which are sent in order. The outcome
+    /// is always [`Input::DiskNoticeSent`], even after a failure.
     SendDiskNotice(NodeId, Arc<[PeerRequest]>),
     /// Read the replication progress of groups that this node leads. The outcome is [`Input::ReplicationProgress`].
     ReadReplicationProgress(Scope),
     /// Check that this node's follower in the group keeps up, by waiting for it to apply a read index. The outcome is
     /// [`Input::TestPassed`] or [`Input::TestFailed`].
     TestFollower(GroupId),
-    /// List the followers that have open client streams, and whose groups are not quiesced. The outcome is [`Input::WatchedFollowers`].
+    /// List the groups in which this node is a follower with open client streams. The outcome is [`Input::WatchedFollowers`].
     ListWatchedFollowers,
     /// Stop or resume leading groups, or transfer all leaderships.
     Shift(Shift),

@@ -4,14 +4,16 @@
 //! A client can send malformed calls, calls for no group, or bare HTTP/2 frames. None of these reaches a group's rate limit. Without
 //! a limit by address, they would keep the node's threads busy, and all groups would wait.
 //!
+//! An address is limited only while the node is saturated, or while the address has a quota. A saturated node applies one rate ceiling
+//! to all groups and addresses (see `fairness`). At other times, an address's work is recorded, and nothing waits.
+//!
 //! Work has two measures. A rate limit counts *request units*, where one unit is about one small put. Each connection also has a
 //! *balance* (`FrameBalance`), which counts HTTP/2 frames. One unit equals 16 frames.
 //!
 //! 1. Each frame that is read lowers the balance. So does each call that is not charged to a group.
 //! 2. Each call that is charged to a group raises the balance, which refunds the call's frames. The messages of an accepted stream
 //!    are refunded too. A connection that does useful work therefore keeps its balance.
-//! 3. While the balance is negative, `FrameLimiter` stops reading the connection, and charges the deficit to the address's rate limit.
-//!    That limit is the same rate ceiling that throttles busy groups while the node is saturated (see `fairness`).
+//! 3. `FrameLimiter` charges a negative balance to the address's rate limit. It does not read the connection while that charge waits.
 //! 4. The balance also refills slowly by itself. An abuser that exhausts the address's rate limit can therefore delay a well-behaved
 //!    connection from that address only briefly.
 //!
@@ -59,8 +61,8 @@ const DECODED_BYTES_PER_UNIT: usize = 8 << 10;
 const CONTROL_BYTES_PER_FRAME: usize = 256;
 /// Bytes of an HTTP/1 body that count as one frame, as they would in HTTP/2.
 const BODY_BYTES_PER_FRAME: usize = 16 << 10;
-/// Message bytes for which `FrameBalance::refund_decoding` refunds at most one frame. This caps the refund at half of what the group
-/// pays for the same bytes.
+/// Message bytes for which `FrameBalance::refund_decoding` refunds at most one frame. A group pays one unit (16 frames) for each KiB
+/// of a request, which is one frame for 64 bytes. The refund is therefore at most half of what the group has paid.
 const BYTES_PER_REFUNDED_FRAME: usize = 128;
 /// Bytes of a successful call's request or response for which the balance is credited one frame.
 const BYTES_PER_CREDITED_FRAME: usize = 4 << 10;
@@ -189,13 +191,14 @@ impl FrameBalance {
 pub(crate) enum Outcome {
     /// The call succeeded, and counted against its group's rate limit. It raises the balance.
     ChargedToGroup,
-    /// The call succeeded, but does not count against a group's rate limit as a whole: it has a request stream, or does not access a
-    /// group's data. It costs the connection one unit, and more for a large message.
+    /// The connection pays one unit, plus one for each `DECODED_BYTES_PER_UNIT` of the call's largest message. This is the price of a
+    /// successful call that is not charged to a group: a call with a request stream, or one that accesses no group's data.
     ChargedBySize,
-    /// The call failed in a way that well-behaved clients also see: a timeout, no leader, or no capacity. It costs one unit, whatever
-    /// its size. A request for an HTTP page has the same cost, and so also gets this outcome.
+    /// The connection pays one unit, whatever the request's size. This is the price of an HTTP page, and of a failure that well-behaved
+    /// clients also see: a cancellation, a timeout, no leader, or no capacity.
     ChargedOneUnit,
-    /// The call failed with any other error. Its request may have been decoded at no cost to a group, so its size is charged too.
+    /// The call failed with any other error. The price is that of `ChargedBySize`, because the request may have been decoded at no cost
+    /// to a group. Unlike a successful call, it gets no refunds for the frames of its messages.
     RejectedAndChargedBySize,
 }
 

@@ -308,7 +308,7 @@ enum Target {
 /// instead, unless its requests are a stream.
 fn outcome_on_success(method: Method, is_grpc_call: bool) -> Outcome {
     if !is_grpc_call {
-        Outcome::ChargedOneUnit // an HTTP page has the same cost as a failed call
+        Outcome::ChargedOneUnit // an HTTP page
     } else if method.is_data() && !method.has_request_stream() {
         Outcome::ChargedToGroup
     } else {

@@ -6,8 +6,8 @@
 //! 2. the follower still receives heartbeats, so it counts as healthy;
 //! 3. each call at its node times out, although the other members could serve it.
 //!
-//! A watch never fails, however far it falls behind. The followers that have open streams are therefore tested too, in turn. Quiesced
-//! groups are left out, because their followers have all entries.
+//! A watch never fails, however far it falls behind. The followers that have open streams are therefore tested too, in turn. A quiesced
+//! follower has all entries, so it is left out once it has applied them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,7 +1,8 @@
 //! Tracks the replicas that this node has lost, until their groups have all their voters again. `Health::step` calls it.
 //!
 //! A replica is *missing* if the group's record lists this node as a voter, and the node has no replica. A replica that stays missing is
-//! *lost*. The cluster then removes the voter, and adds a new one. The node fails its readiness check until both steps have ended:
+//! *lost*. The cluster then removes the voter, and adds a new one. The node fails its readiness check until both steps have ended.
+//! Without this rule:
 //!
 //! 1. A node gives up its replicas after a conflict.
 //! 2. Its groups have two of three voters, and the node reports that it is ready.
@@ -10,8 +11,8 @@
 //! A group without a leader does not keep the node unready. It cannot add a voter, and the stop of another node costs it nothing.
 //! One such group could otherwise take all its nodes out of their load balancer.
 //!
-//! A replica that an operator has never started does not keep the node unready either, although it is reported. Nothing would replace it,
-//! so a controller that fails during three creations could take three nodes out of service for good.
+//! A replica that an operator must start by hand, and has never started, is reported as lost but does not keep the node unready. Nothing
+//! would replace it. An external controller that fails while it creates three groups could otherwise leave three nodes unready for good.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +39,8 @@ impl LostReplicas {
         self.lost.is_empty()
     }
 
-    /// Tracks the replicas that were lost before a restart. Their groups may have removed this node, so they are no longer missing.
+    /// Tracks the replicas that were lost before a restart. `step` would not find them all again: a replica is no longer missing once
+    /// its group's record has dropped this node.
     pub fn resume(&mut self, now: Duration, groups: Vec<GroupId>) {
         self.lost
             .extend(groups.into_iter().map(|group| (group, now)));
@@ -47,7 +49,7 @@ impl LostReplicas {
     /// Sets [`Verdicts::lost_replicas`], and returns the first of their groups that keeps the node unready.
     ///
     /// A record follows an operator's removal of a member with a short delay, so a ready node waits before it counts a replica as lost.
-    /// A node that is not ready counts it at once, so that it is not ready for a moment between two reasons.
+    /// An unready node counts it at once. Otherwise the node could become ready for a moment, if its other problem ended during the wait.
     pub fn step(
         &mut self,
         context: StepContext,

@@ -2,6 +2,9 @@
 //!
 //! The caller collects these raw facts, and the step applies all thresholds. The *directory* is the cluster's metadata group.
 //!
+//! A machine may have a *seat*: a fixed number that it keeps when a new disk gives it a new node id. After the loss of a disk, the seat
+//! is *unhealed* until the cluster has replaced the replicas that were on that disk.
+//!
 //! A step receives one `Observations` value. All other types in this file are parts of that value, or results of its `Lookups`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +37,7 @@ pub struct Observations<'a> {
     pub connected: BTreeSet<NodeId>,
     /// Whether peers refuse this node's connections.
     pub is_shut_out: bool,
+    /// Whether the node is registered in the directory, and in contact with its leader.
     pub enrolment: Enrolment,
     /// Whether the peers' copies of the directory's records have diverged from this node's copy.
     pub has_conflicting_records: bool,
@@ -66,9 +70,7 @@ pub trait Lookups {
     fn recorded_nodes(&self) -> BTreeSet<NodeId>;
     /// Returns a group's voters according to its record, or `None` if the group is deleted.
     fn recorded_voters(&self, group: GroupId) -> Option<RecordedVoters>;
-    /// Fails until the cluster has replaced the replicas that were lost with this machine's previous disk.
-    ///
-    /// The check applies only to a machine with a *seat*: a fixed number that the machine keeps when a new disk gives it a new node id.
+    /// Fails while this machine's seat is unhealed. A machine without a seat always passes.
     fn check_seat(&self) -> Result<(), Unhealed>;
 }
 
@@ -78,12 +80,12 @@ pub struct RecordedVoters {
     pub voters: BTreeSet<NodeId>,
     /// Whether the group has as many voters as it should have.
     pub is_complete: bool,
-    /// Whether an operator chooses the group's members, and this node has no record of a former replica. The operator may not have
-    /// started the replica yet.
+    /// Whether a missing replica may never have been started, and so may not be lost. This holds if an operator starts the group's
+    /// replicas by hand (the group is *pinned*), and this node does not remember having had one.
     pub may_be_unstarted: bool,
 }
 
-/// The result of an action that an earlier step requested, or a notice from a peer.
+/// An event that a step handles once. Most are the results of actions that earlier steps requested.
 #[derive(Debug, Clone)]
 pub enum Input {
     /// A peer has responded to a health check, or to a probe (a minimal request that tests the network path). The `PeerHealth` is
@@ -91,19 +93,22 @@ pub enum Input {
     Responded(NodeId, Option<PeerHealth>),
     /// A health check or probe of this peer has failed.
     NoResponse(NodeId),
-    /// A peer's notice about full disks.
+    /// One part of a peer's *disk notice*. The notice says whether that peer's disk is full, and which of the groups that it leads have
+    /// no quorum without a voter whose disk is full.
     DiskNoticeReceived(NodeId, Box<PeerRequest>),
-    /// This node has finished sending its notice to a peer.
+    /// This node has finished sending its own disk notice to this peer, successfully or not.
     DiskNoticeSent(NodeId),
     /// The local follower of this group has passed a self-test: it has obtained a read index, and applied its log up to it in time.
     TestPassed(GroupId),
     /// The local follower of this group has failed that self-test.
     TestFailed(GroupId),
-    /// The followers that have open client streams, and whose groups are not quiesced. The list is sorted.
+    /// The sorted list of the groups in which this node is a follower with open client streams, such as watches. A quiesced follower
+    /// that has applied all its entries is left out.
     WatchedFollowers(Vec<GroupId>),
     /// The replication progress of the groups that this node leads. `Scope` says which were read: all groups, or only lagging ones.
     ReplicationProgress(Scope, Vec<LedGroup>),
-    /// The groups of [`Verdicts::lost_replicas`](super::Verdicts::lost_replicas) before the node's restart.
+    /// The groups that had lost their voter on this node, and had not replaced it when the node last stopped. The list is the saved
+    /// value of [`Verdicts::lost_replicas`](super::Verdicts::lost_replicas), and arrives once at startup.
     ReplicasLostBeforeRestart(Vec<GroupId>),
 }
 

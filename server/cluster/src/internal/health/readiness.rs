@@ -40,7 +40,7 @@ pub enum Unready {
     Retired,
     /// The node is failed, stuck or isolated. The text comes from [`Verdicts::unusable_reason`].
     Unusable(&'static str),
-    /// The cluster has not yet repaired the loss of this seat's disk.
+    /// The cluster has not yet replaced the replicas that were lost with this machine's previous disk.
     Unhealed(Unhealed),
     /// Some replicas are withdrawn. The fields are the most serious reason, the first group with that reason, and the number of such
     /// groups.
@@ -71,8 +71,8 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// Returns the most serious reason why the node is not ready, or `None` if it is ready. `group_lacking_voter` is a working group that
-    /// has lost its voter on this node.
+    /// Returns the most serious reason why the node is not ready, or `None` if it is ready. `group_lacking_voter` is a group that
+    /// has lost its voter on this node, and keeps the node unready (see `lost_replicas.rs`).
     pub fn step(
         &mut self,
         context: StepContext,

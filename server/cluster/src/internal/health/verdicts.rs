@@ -49,7 +49,7 @@ pub struct Verdicts {
     pub lossy_peers: BTreeSet<NodeId>,
     /// The nodes that refuse puts for lack of space. The set can include this node.
     pub full_nodes: BTreeSet<NodeId>,
-    /// For each leader, the groups in which, by its report, every quorum includes a voter with a full disk.
+    /// The groups in which every quorum includes a voter with a full disk, by the leader that has reported them.
     pub needing_full_voter_by_leader: BTreeMap<NodeId, Arc<BTreeSet<GroupId>>>,
     /// The groups that may use this node's reserve, because every quorum of theirs includes a voter with a full disk.
     pub needing_reserve: Arc<BTreeSet<GroupId>>,
