@@ -16,8 +16,9 @@ pub const RAFT_PORT_OFFSET: u16 = 100;
 #[derive(Debug, Clone, Args)]
 #[command(
     after_long_help = "All nodes listen on 127.0.0.1. Node i serves its API on port BASE + i and Raft on port BASE + 100 \
-    + i. By default, node 1 uses 7401 for the API and 7501 for Raft. Group 1 has the dedicated port BASE + 50 + i. \
-    Node i adds i - 1 to the dedicated port of any group, because the nodes share one host.\n\n\
+    + i. By default, node 1 uses 7401 for the API and 7501 for Raft.\n\n\
+    The nodes share one host, so a group with the dedicated port P listens on port P + i - 1 on node i. Group 1 gets P = BASE + 51: \
+    by default, 7451 on node 1 and 7452 on node 2.\n\n\
     In a new data directory, the nodes form a cluster with a directory, in the zones a, b and c. The numbered groups are \
     pinned to all nodes. The planner places named groups.\n\n\
     Examples:\n  \
