@@ -68,7 +68,10 @@ pub fn plan_repair(dir: &Path) -> Result<RepairPlan, Error> {
 }
 
 /// Copies the corrupt segments into the directory `copies`, which it creates, and quarantines `groups`. The log then opens with
-/// all other groups. An intact log is left unchanged. The repair is atomic across a crash, and calling again is safe.
+/// all other groups. An intact log is left unchanged.
+///
+/// The repair is atomic across a crash. A retry needs a new `copies` directory: an existing copy is never overwritten, so the call
+/// fails if the earlier attempt has left one there.
 ///
 /// Afterwards, the log holds only two things for a quarantined group: the description that `describe` returns, and the newest
 /// readable term and vote.

@@ -140,7 +140,10 @@ pub enum Input {
     Unreadable(Index),
     /// A snapshot transfer to this peer has ended.
     SnapshotSent(NodeId, SnapshotOutcome),
-    /// This peer's node is down, so messages in flight to it are lost. If the peer was the leader, the group now has none.
+    /// This peer's node is down, so messages in flight to it are lost.
+    ///
+    /// A follower of that peer still names it as the leader, but stops forwarding requests to it. Unless reads use leases, that follower
+    /// also shortens its election timeout.
     PeerDown(NodeId),
 }
 
