@@ -80,8 +80,8 @@ pub struct Applier<M, P> {
     /// The entries that were taken from tasks, but are not applied yet. Between rounds, these are the entries that
     /// [`Self::try_run`] could not apply without blocking. The next round applies them first.
     unapplied: Vec<(GroupId, Entry)>,
-    /// The new applied indexes of witnesses. They are reported after the collected entries, because a replica may have had data a
-    /// moment ago, and its indexes must arrive in order.
+    /// The new applied indexes of witnesses (voters without data). They are reported only after the collected entries are applied.
+    /// A replica that has just become a witness may still have such entries, and its applied indexes must be reported in order.
     passed: Vec<(GroupId, Index)>,
 }
 

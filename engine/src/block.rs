@@ -69,7 +69,8 @@ impl EntryKind {
 
 /// One log entry.
 ///
-/// The payload shares the memory of its block, and a small block shares 1 KiB with others. Copy a payload that is kept for long.
+/// The payload keeps the allocation of its whole block alive, and small blocks share an allocation of 1 KiB. Copy a payload that is
+/// kept for long.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
     /// Position in the log, from 1.

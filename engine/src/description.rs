@@ -38,8 +38,10 @@ pub enum Standing {
     Member,
     /// The replica joins a running group, and waits for a leader's snapshot.
     ///
-    /// The stored membership lists the members that were passed to `Host::join`, including this node. Its index is the log index
-    /// at which the group removed an earlier replica of this node, or zero if there was no such removal.
+    /// The stored membership is provisional: it lists the members that were passed to `Host::join`, including this node.
+    ///
+    /// That membership's `index` is zero, unless the group has removed an earlier replica of this node. It is then the log index of
+    /// that removal, so that no older membership can remove the new replica.
     Joining,
     /// The replica has left the group. Only its term, its vote and the membership that removed it remain.
     ///
@@ -53,7 +55,7 @@ pub enum Standing {
 }
 
 impl Standing {
-    /// The engine's term for the released variant `Lost`.
+    /// A more descriptive alias for `Lost`. That variant cannot be renamed, because it is public API.
     pub(crate) const QUARANTINED: Self = Self::Lost;
 }
 

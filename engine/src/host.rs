@@ -84,7 +84,7 @@ type Reply<T> = Box<dyn FnOnce(T) + Send>;
 
 /// A request that needs no response, and can wait for its shard's next tick.
 enum TickTask {
-    /// Compacts a group's log down to this number of applied entries. See [`Host::shorten_log`].
+    /// Compacts a group's log, and keeps this number of applied entries. See [`Host::shorten_log`].
     ShortenLog(GroupId, u64),
     /// Deletes a replica. See [`Host::discard`].
     Discard(GroupId),
@@ -154,7 +154,7 @@ struct Inner<M: StateMachine> {
     runners: Vec<ShardRunner<M>>,
     /// Maps each group to its shard.
     shard_map: ShardMap,
-    /// The time that each shard has spent working, by which groups are balanced across shards.
+    /// The time that each shard has spent working. The host uses it to balance the groups across the shards.
     busy_times: Vec<BusyTime>,
     /// The tasks that each shard runs at its next tick.
     tick_tasks: Vec<Mutex<Vec<TickTask>>>,

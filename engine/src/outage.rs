@@ -27,7 +27,7 @@ use crate::types::NodeId;
 pub const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between two searches for a group whose leadership can be transferred.
 const SEARCH_PERIOD: Duration = Duration::from_secs(1);
-/// The number of outages that have no outage delay, because so few may be a coincidence.
+/// The number of outages with a transfer before the outage delay begins to apply. So few outages may be a coincidence.
 const UNDELAYED_OUTAGES: u32 = 2;
 /// The maximum number of times that the delay doubles. The delay is capped because a leader with a full disk rejects puts while it
 /// waits, and because the next outage may have another cause.

@@ -157,7 +157,7 @@ pub trait SnapshotStore: Send + Sync + 'static {
         checksum: u32,
     ) -> Result<Box<dyn IncomingSnapshot>, SnapshotError>;
 
-    /// Returns the tracker of the disk's free space, in which space for snapshot files is reserved. Whoever owns the tracker must
+    /// Returns the tracker of the disk's free space, in which space for snapshot files is reserved. The tracker's owner must
     /// update it with the measured free space several times a second.
     #[doc(hidden)]
     fn account(&self) -> Option<Arc<Account>> {

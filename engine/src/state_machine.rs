@@ -27,13 +27,13 @@ use crate::types::{GroupId, Index, Term};
 ///   The payload of any other must not be executed.
 /// - A command can be empty. A client may propose one, and a leader of release 0.4.0 or earlier logs one when it refuses a membership
 ///   change. An empty command must not fail.
-/// - Any number is a group id, including 0. A group has no call that creates it: it starts empty, with the applied index zero.
-/// - A witness has no state, so its groups' entries do not arrive.
+/// - Any number is a valid group id, including 0. No call creates a group: an unknown group is empty, and its applied index is zero.
+/// - A group's entries do not arrive if this node is a *witness* of that group: a voter that stores no state.
 ///
 /// # Threads
 ///
 /// The engine calls the state machine from several threads at once. Any two calls may overlap, with one exception: the calls of
-/// `apply`, `snapshot`, `restore` and `remove` *for one group* follow each other. A `flush` can thus run during an `apply`, during a
+/// `apply`, `snapshot`, `restore` and `remove` *for one group* never overlap. A `flush` can thus run during an `apply`, during a
 /// `restore`, and during another `flush`.
 ///
 /// | Call | Thread | A slow call delays |
@@ -43,7 +43,7 @@ use crate::types::{GroupId, Index, Term};
 /// | `on_time` | The timer thread | Its next call |
 /// | `applied` | Any of these, or a blocking thread of the runtime | That thread's work |
 ///
-/// The start of a node also calls `applied`, `restore` and `remove`, and its shutdown calls `flush_before_stop`.
+/// The engine also calls `applied`, `restore` and `remove` when the node starts, and `flush_before_stop` when it shuts down.
 ///
 /// A shard is one of the engine's event loops. A node has [one for each core](crate::config::Config::shards), and moves groups between
 /// them. Any two groups may therefore share a thread.
@@ -177,7 +177,7 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Returns a view of a group's current state, which another thread writes while later entries are applied.
     ///
-    /// The view must keep the state of this moment, whatever `apply` or `restore` does to the group afterwards. It need not include the
+    /// The view must keep the state as of this call, whatever `apply` or `restore` does to the group afterwards. It need not include the
     /// applied index, which the engine stores beside it.
     ///
     /// This is called between two calls of [`StateMachine::apply`] for this group, so it must be fast. Other groups may be applied

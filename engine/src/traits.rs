@@ -31,8 +31,8 @@ pub struct GroupWrite {
     pub compact_to: Option<Index>,
     /// Drop all entries from this index on. `blocks` starts at or before this index.
     pub truncate_from: Option<Index>,
-    /// The entries to append. A *block* is an encoded run of entries of one term. The first block starts directly after the entry at
-    /// which the log ends once the fields above have taken effect.
+    /// The entries to append. A *block* is an encoded run of entries of one term. The fields above take effect first, and the first
+    /// block must then start directly after the log's last entry.
     pub blocks: Vec<Block>,
     /// The new hard state.
     pub hard_state: Option<HardState>,

@@ -24,7 +24,7 @@ pub(crate) struct Key {
 impl Key {
     fn new(secret: [u8; 32]) -> Self {
         let hash = Self { secret, id: 0 }.derive(&[b"key id"]);
-        let id = u64::from_le_bytes(*hash.first_chunk().expect("a hash is longer"));
+        let id = u64::from_le_bytes(*hash.first_chunk().expect("a hash has at least 8 bytes"));
         Self { secret, id }
     }
 

@@ -39,7 +39,7 @@ use crate::time::Time;
 /// The time between two marks of a group that keeps changing.
 const PRECISION: Duration = Duration::from_secs(1);
 
-/// The point that an operator asks for.
+/// The restore point as an operator requests it. Planning resolves it to a [`Moment`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Point {
     Newest,
@@ -57,7 +57,7 @@ impl fmt::Display for Point {
     }
 }
 
-/// A revision, and a time by which the group had reached it.
+/// A position in a group's history: a revision, and a time by which the group had reached it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Moment {
     pub revision: i64,

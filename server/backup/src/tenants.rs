@@ -5,9 +5,9 @@
 //! The *directory* is the Raft group that stores a record of each group. A *copy* is an object in the backup's bucket that holds one
 //! version of all these records. Each version is uploaded as two copies, so one damaged object loses no tenant.
 //!
-//! A tenant is one user's database, and is identified by `(directory id, tenant id)`. It gets a new group whenever its data is
-//! replaced, and the list of those groups is its *lineage*. A group is *live* until it is deleted. A deleted group is later *purged*:
-//! the nodes erase its data.
+//! A *tenant* is one key-value store, as its clients see it, and is identified by `(directory id, tenant id)`. It gets a new group
+//! whenever its data is replaced, and the list of those groups is its *lineage*. A group is *live* until it is deleted. A deleted group
+//! is later *purged*: the nodes erase its data.
 //!
 //! A *rollback* resets the directory's disks to an earlier time. For example:
 //! 1. Group 5 serves a tenant. Group 8 then replaces it, and group 9 is created for a new tenant.

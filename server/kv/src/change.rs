@@ -29,7 +29,7 @@ impl Change {
     pub(crate) fn new(revision: Revision, previous: Revision, kv: &KeyValue) -> Arc<Self> {
         let row = encode_change(previous, kv);
         let change = Self::decode(revision, row);
-        Arc::new(change.expect("what was encoded decodes"))
+        Arc::new(change.expect("a newly encoded row is valid"))
     }
 
     /// Decodes a stored row. Returns `None` if the row is malformed, or if the revisions in it contradict `revision`.

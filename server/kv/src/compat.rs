@@ -140,7 +140,7 @@ impl Comparisons {
 }
 
 impl StoreError {
-    /// Whether the error is transient: the store recovers by itself, or soon reports a different error.
+    /// Whether the failed call is worth retrying, because the store recovers by itself or soon reports a different error.
     pub fn passes(&self) -> bool {
         self.is_retryable()
     }

@@ -39,8 +39,9 @@ pub enum Refusal {
     /// The sort order or sort target is unknown.
     #[error("etcdserver: invalid sort option")]
     InvalidSortOption,
-    /// The request exceeds [`MAX_REQUEST_BYTES`].
+    /// The request exceeds [`MAX_REQUEST_BYTES`], or would copy more than [`MAX_COPIED_BYTES`] of existing data.
     ///
+    /// [`MAX_COPIED_BYTES`]: super::check::MAX_COPIED_BYTES
     /// [`MAX_REQUEST_BYTES`]: super::check::MAX_REQUEST_BYTES
     #[error("etcdserver: request is too large")]
     TooLarge,
@@ -50,7 +51,14 @@ pub enum Refusal {
     /// [`MAX_NESTED_TXN_OPS`]: super::check::MAX_NESTED_TXN_OPS
     #[error("etcdserver: too many operations in txn request")]
     TooManyOps,
-    /// The deletion exceeds the limit of [`MAX_DELETED_KEYS`] keys. A node with more memory has a higher limit.
+    /// The request would delete too many keys at once. The limits depend on the state machine's memory, which is half of the node's
+    /// `--memory`:
+    ///
+    /// | Quantity | Limit |
+    /// |---|---|
+    /// | The number of keys | [`MAX_DELETED_KEYS`] for each 512 MiB of that memory, and at least `MAX_DELETED_KEYS` |
+    /// | The total length of the keys | 512 bytes times the limit for their number |
+    /// | The deletion's memory: 512 bytes for each key, plus three times its length | All of the state machine's memory |
     ///
     /// [`MAX_DELETED_KEYS`]: super::check::MAX_DELETED_KEYS
     #[error(
@@ -168,8 +176,9 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the store recovers from this error by itself, or soon reports a different one. Unlike [`is_transient`], this includes
-    /// a full disk.
+    /// Whether the failed call is worth retrying: the disk is full, the store is being reopened, or the error [`is_transient`].
+    ///
+    /// The store recovers from these errors by itself, or soon reports a different error in their place.
     pub(crate) fn is_retryable(&self) -> bool {
         matches!(self, Self::Full | Self::Stopped) || is_transient(self)
     }

@@ -200,7 +200,7 @@ impl Group {
             new_key.change = Some(Arc::clone(change)).filter(|change| !change.is_deletion());
             new_key
         });
-        let change = new_change.expect("each record makes one");
+        let change = new_change.expect("`Keys::record` has called the closure");
         if change.is_deletion() {
             self.activity.deletions += 1;
         } else {

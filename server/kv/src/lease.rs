@@ -27,8 +27,8 @@ const LEASE_BYTES: u64 = 320;
 const ATTACHED_KEY_BYTES: u64 = 40;
 /// The memory of the first B-tree node of a lease's key set, in bytes.
 const KEY_SET_BYTES: u64 = 192;
-/// The number of keys that even the smallest node can delete with its spare memory. A lease reserves memory for a deletion only for
-/// its keys beyond this number.
+/// The number of keys that even the smallest node can delete with its spare memory. A lease's memory estimate includes the cost of
+/// deleting a key only for the keys beyond this number.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
 /// The memory that a deleted key takes until its deletion is stored, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;

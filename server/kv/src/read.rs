@@ -287,7 +287,7 @@ impl FoundKeys {
         header: ResponseHeader,
         fetch: impl FnMut(Revision) -> Result<Arc<Change>, StoreError>,
     ) -> Result<RangeResponse, StoreError> {
-        // A change is free if it has not made the response grow, as when a filter has rejected it.
+        // A change is not charged to the budget if it has not made the response grow, as when a filter has rejected it.
         let fits = |change: &Change, added_bytes| added_bytes == 0 || budget.try_spend(change);
         Ok(self
             .build_response_while(fits, request, header, fetch)?

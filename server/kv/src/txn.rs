@@ -272,7 +272,7 @@ impl Writer<'_> {
                     read::revision_of(self.group, range, self.revision())?;
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let path = nested.next().expect("one for each");
+                    let path = nested.next().expect("each nested transaction has a path");
                     self.check_path(txn, path)?;
                 }
                 Some(Request::RequestDeleteRange(_)) | None => {} // a deletion cannot be refused here
@@ -307,7 +307,7 @@ impl Writer<'_> {
                     Response::ResponseDeleteRange(response)
                 }
                 Some(Request::RequestTxn(txn)) => {
-                    let path = nested.next().expect("one for each");
+                    let path = nested.next().expect("each nested transaction has a path");
                     Response::ResponseTxn(self.execute_path(txn, path)?)
                 }
                 None => continue, // request validation (`check_txn`) has already refused an empty operation

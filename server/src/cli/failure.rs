@@ -21,6 +21,7 @@ pub enum Failure {
     Usage { message: String },
     #[error("configuration: {0}")]
     Config(#[from] ConfigError),
+    /// The connection to the node could not be established.
     #[error("{}", text::connect_failure(endpoint, source))]
     Connect {
         endpoint: String,
@@ -33,6 +34,7 @@ pub enum Failure {
         endpoint: String,
         status: Box<Status>,
     },
+    /// The node has not responded in time.
     #[error("{}", text::call_timeout(what, endpoint, *timeout))]
     Timeout {
         what: &'static str,

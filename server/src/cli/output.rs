@@ -96,7 +96,7 @@ pub fn json_line<M: Message + Name>(what: &'static str, message: &M) -> Result<S
     let mut dynamic = DynamicMessage::new(descriptor);
     dynamic
         .transcode_from(message)
-        .expect("the descriptor is the type's own");
+        .expect("the descriptor belongs to the message's type");
     serde_json::to_string(&dynamic).map_err(|source| Failure::Json { what, source })
 }
 
