@@ -229,7 +229,7 @@ impl Health {
                 Input::Responded(peer, health) => self.peers.on_response(now, peer, health),
                 Input::NoResponse(peer) => self.peers.on_no_response(peer),
                 Input::DiskNoticeReceived(peer, notice) => {
-                    self.full_disks.on_notice(now, peer, &notice)
+                    self.full_disks.on_notice(now, peer, &notice);
                 }
                 Input::DiskNoticeSent(peer) => self.full_disks.on_notice_sent(peer),
                 Input::TestPassed(group) => self.followers.on_passed(now, group),

@@ -389,7 +389,7 @@ mod tests {
             |limiter| {
                 limiter
                     .balance
-                    .on_call(4 << 20, Outcome::RejectedAndChargedBySize)
+                    .on_call(4 << 20, Outcome::RejectedAndChargedBySize);
             },
         ];
         for flood in floods {
