@@ -340,14 +340,48 @@ def create_alone(node, group):
     node.ask("group", "create", group, f"--member={node.id}=127.0.0.1:{node.port + 1}")
 
 
+def member_flags(cluster):
+    return [f"--member={node.id}=127.0.0.1:{node.port + 1}" for node in cluster.nodes]
+
+
 @row()
 def group_created_at_two_of_its_nodes(cluster):
-    members = [f"--member={node.id}=127.0.0.1:{node.port + 1}" for node in cluster.nodes]
+    members = member_flags(cluster)
     for node in (cluster.one, cluster.two):
         node.ask("group", "create", "77", *members)
     cluster.advice("A pinned group needs `group manage`")
     assert cluster.readiness(cluster.three).startswith("ok")
     cluster.three.ask("group", "create", "77", *members)
+
+
+def pinned_group_on_an_older_volume(cluster, group, create):
+    def has_started():
+        records = cluster.ask("group", "list", "--json")
+        return group in records and "founders" not in records and "awaitsBootstraps" not in records
+
+    cluster.copy_volume(cluster.three, "older")
+    create()
+    until("all members have started", has_started)
+    cluster.swap_volume(cluster.three, "older")
+    cluster.three.start()
+    cluster.advice("A pinned group needs `group manage`")
+    until("a rolling update waits", lambda: cluster.readiness(cluster.three).startswith("REFILLING"))
+    cluster.ask("group", "manage", group)
+
+
+@row()
+def older_volume_lacks_a_group_on_chosen_nodes(cluster):
+    nodes = ",".join(str(node.id) for node in cluster.nodes)
+    pinned_group_on_an_older_volume(cluster, "chosen", lambda: cluster.ask("group", "create", "chosen", "--nodes", nodes))
+
+
+@row()
+def older_volume_lacks_a_group_created_by_hand(cluster):
+    def create():
+        for node in cluster.nodes:
+            node.ask("group", "create", "7777", *member_flags(cluster))
+
+    pinned_group_on_an_older_volume(cluster, "7777", create)
 
 
 @row("A paused planner needs `cluster resume`")

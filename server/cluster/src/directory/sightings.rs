@@ -53,6 +53,7 @@ fn record_for_adoption(group: &Sighting) -> Option<GroupRecord> {
             configuration: group.configuration,
             epoch: group.epoch,
             is_pinned: true,
+            awaits_bootstraps: !group.has_met_all,
             policy: Some(Policy {
                 port: group.port,
                 ..Policy::default()
@@ -99,6 +100,7 @@ impl Directory {
         // Every member has started its replica, so the list of initial members (`founders`) is no longer needed.
         if sighting.has_met_all {
             new.founders.clear();
+            new.awaits_bootstraps = false;
         }
         new.r#move.take_if(|current| has_ended(*current, sighting));
         // Every node has to fetch each change of a record. During a move, the membership is therefore copied only when the voters

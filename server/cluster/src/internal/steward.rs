@@ -320,11 +320,12 @@ fn is_changing(record: &GroupRecord) -> bool {
 }
 
 /// Whether the directory needs a report of this group: a change is in progress, or the record is outdated. A record is also outdated
-/// if it still lists the initial members (`founders`), although all members have started.
+/// if it still waits for initial members, although all members have started.
 fn needs_report(record: &GroupRecord, report: &Sighting) -> bool {
+    let awaits_initial_members = !record.founders.is_empty() || record.awaits_bootstraps;
     is_changing(record)
         || (&report.nodes, &report.other_members) != (&record.nodes, &record.other_members)
-        || (report.has_met_all && !record.founders.is_empty())
+        || (report.has_met_all && awaits_initial_members)
 }
 
 pub(super) fn report_if_needed(record: &GroupRecord, report: Sighting) -> Action {

@@ -80,8 +80,8 @@ pub struct RecordedVoters {
     pub voters: BTreeSet<NodeId>,
     /// Whether the group has as many voters as it should have.
     pub is_complete: bool,
-    /// Whether a missing replica may never have been started, and so may not be lost. This holds if an operator starts the group's
-    /// replicas by hand (the group is *pinned*), and this node does not remember having had one.
+    /// Whether a missing replica may never have been started, and so may not be lost. This holds if an operator bootstraps the group by
+    /// hand, its leader has not met every member yet, and this node does not remember having had a replica.
     pub may_be_unstarted: bool,
 }
 

@@ -99,7 +99,9 @@ impl Lookups for NodeParts {
         (!is_former_directory).then(|| RecordedVoters {
             voters: voters.collect(),
             is_complete: record.nodes.len() >= record.voters as usize,
-            may_be_unstarted: record.is_pinned && !self.events.has_left(group),
+            may_be_unstarted: record.is_pinned
+                && record.awaits_bootstraps
+                && !self.events.has_left(group),
         })
     }
 
