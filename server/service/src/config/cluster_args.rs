@@ -61,8 +61,18 @@ pub(super) struct ClusterArgs {
     ///
     /// The node keeps within the lowest of this limit, those of its cgroups, and the machine's memory. The largest groups stop growing
     /// before it is reached.
-    #[arg(long, env = "MULTIRAFT_MEMORY_LIMIT", value_name = "SIZE", help_heading = heading::LIMITS)]
+    #[arg(long, env = "MULTIRAFT_MEMORY_LIMIT", value_name = "SIZE", value_parser = parse_memory_limit, help_heading = heading::LIMITS)]
     pub memory_limit: Option<ByteSize>,
+}
+
+/// Refuses a limit in which no node can run, such as a number without its unit. The node would start, and refuse every call.
+fn parse_memory_limit(text: &str) -> Result<ByteSize, String> {
+    const MINIMUM: ByteSize = ByteSize::mib(16);
+    let size: ByteSize = text.parse().map_err(|_| "give a size, such as 4GiB")?;
+    if size.as_u64() != 0 && size < MINIMUM {
+        return Err(format!("give 0, or a size of at least {MINIMUM}"));
+    }
+    Ok(size)
 }
 
 fn parse_zone(text: &str) -> Result<String, String> {
@@ -79,4 +89,17 @@ fn parse_peer(text: &str) -> Result<PeerAddress, String> {
     let (host, port) = parse_host(text.trim())?;
     let port = port.unwrap_or(RAFT_PORT);
     Ok(PeerAddress { host, port })
+}
+
+#[cfg(test)]
+#[test]
+fn a_memory_limit_without_its_unit_is_refused() {
+    for (text, is_valid) in [
+        ("2048", false),
+        ("many", false),
+        ("0", true),
+        ("64MiB", true),
+    ] {
+        assert_eq!(parse_memory_limit(text).is_ok(), is_valid, "{text}");
+    }
 }
