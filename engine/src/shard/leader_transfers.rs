@@ -84,7 +84,13 @@ impl<P, R> Replica<P, R> {
         let is_deposed = self.raft.take_unplanned_step_down() && leader != node;
         if is_deposed && self.raft.configuration().may_lead(node) {
             let probation = &mut turn.leader_balance.lock().probation;
-            probation.on_deposed(turn.config.lead_again_ticks);
+            if let Some(ticks) = probation.on_deposed(turn.config.lead_again_ticks) {
+                let tick = turn.config.tick;
+                let length = tick.saturating_mul(ticks.try_into().unwrap_or(u32::MAX));
+                tracing::info!(
+                    "this node was deposed as a leader, and is on probation: it requests no leadership until it has been well for {length:?}"
+                );
+            }
         }
     }
 

@@ -37,16 +37,24 @@ pub(super) struct Probation {
 impl Probation {
     /// Whether the node is on probation. `first_ticks` is the length of the first one.
     pub(super) fn is_active(&self, first_ticks: u32) -> bool {
-        let length = |relapses: u32| u64::from(first_ticks) << relapses.min(MAX_DOUBLINGS);
+        self.well_ticks < self.length_ticks(first_ticks)
+    }
+
+    /// Returns the length of the latest probation, or 0 if there was none.
+    fn length_ticks(&self, first_ticks: u32) -> u64 {
         let relapses = self.count.checked_sub(1);
-        relapses.is_some_and(|relapses| self.well_ticks < length(relapses))
+        relapses.map_or(0, |relapses| {
+            u64::from(first_ticks) << relapses.min(MAX_DOUBLINGS)
+        })
     }
 
     /// Records that another node has replaced this one as the leader of a group. One stall can depose the node in thousands of groups,
-    /// so a deposition during a probation only restarts that probation.
-    pub(super) fn on_deposed(&mut self, first_ticks: u32) {
-        self.count += u32::from(!self.is_active(first_ticks));
+    /// so a deposition during a probation only restarts that probation. Returns the length of a probation that has begun.
+    pub(super) fn on_deposed(&mut self, first_ticks: u32) -> Option<u64> {
+        let is_new = !self.is_active(first_ticks);
+        self.count += u32::from(is_new);
         self.well_ticks = 0;
+        (is_new && self.is_active(first_ticks)).then(|| self.length_ticks(first_ticks))
     }
 
     /// Advances the probation by one tick. An isolation or a pause restarts it, even if the node has led no group.
@@ -98,7 +106,8 @@ mod tests {
         }
 
         fn depose_in_many_groups(&mut self) {
-            (0..1000).for_each(|_| self.probation.on_deposed(FIRST_TICKS));
+            let begun = (0..1000).filter_map(|_| self.probation.on_deposed(FIRST_TICKS));
+            assert!(begun.count() <= 1, "one stall is one probation");
         }
     }
 
