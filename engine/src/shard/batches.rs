@@ -21,7 +21,7 @@ use crate::raft::message::Envelope;
 use crate::traits::{GroupWrite, WriteBatch};
 use crate::types::GroupId;
 
-/// A turn is large if it visits at least this many replicas.
+/// A turn is large if it visits (runs the inputs and collects the effects of) at least this many replicas.
 const LARGE_TURN_VISITS: usize = 32;
 
 /// The work that waits until a batch is durable.
@@ -69,11 +69,11 @@ impl<P, R> Shard<P, R> {
         }
         let mut writes = MergedWrites::new(meta_writes);
         for group in std::mem::take(&mut self.turn.dirty) {
-            // A visit is a step without an input. It only collects the replica's effects.
+            // `Step::Visit` carries no input. It only makes the shard collect the replica's effects.
             self.queue.push(group, Step::Visit);
         }
         let mut in_flight = std::mem::take(&mut self.in_flight);
-        // A large turn allocates its outputs at once, because each growth would copy them.
+        // A large turn reserves the capacity of its output vectors in advance, because each reallocation would copy them.
         let visits = self.queue.max_visits();
         let is_large = visits >= LARGE_TURN_VISITS;
         if is_large {

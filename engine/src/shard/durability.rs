@@ -2,7 +2,7 @@
 //!
 //! A shard (an event loop over many replicas) combines their writes into a **batch**, whose sequence number is its **ticket**.
 //! When the batch is durable, the shard sends the responses that have waited for it. Each replica must then report the write to its
-//! Raft state machine (the **core**). The replica learns of the durable batch in one of two ways:
+//! Raft logic (the **core**). The replica learns of the durable batch in one of two ways:
 //!
 //! - Usually it **polls**: at its next input, it compares the ticket of its write with the newest durable ticket. The shard then need
 //!   not access the replica only for this report. A replica with a pending write receives ticks, so there is always a next input.

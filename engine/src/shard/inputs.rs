@@ -22,7 +22,8 @@ impl<P, R> Shard<P, R> {
     pub(super) fn on_input(&mut self, input: ShardInput<P, R>) {
         // Most inputs go into the run queue. Any other input must not overtake them, so the queued steps run first.
         if !input.uses_run_queue() {
-            // The two exceptions arrive in each turn, and depend on no postponed input.
+            // The postponed inputs (see `postponed.rs`) must not be overtaken either. `Time` and `Unsent` are exempt, because they arrive
+            // in each turn and depend on no postponed input.
             if !matches!(input, ShardInput::Time(_) | ShardInput::Unsent(_)) {
                 self.release_postponed();
             }
@@ -116,8 +117,8 @@ impl<P, R> Shard<P, R> {
     /// Notifies each replica whose group includes `node` that the connection to it has ended.
     fn on_peer_down(&mut self, node: NodeId) {
         let Self { groups, turn, .. } = self;
-        // A node that leads too many groups offers some leaderships to its peers. It does not offer those that a peer has handed over
-        // unasked, as at a shutdown. The leaderships from `node` may be offered from here on, because `node` may restart and lead again.
+        // A node that leads too many groups offers some leaderships to its peers. Leaderships that a peer has handed over unasked, as at a
+        // shutdown, are excluded. That exclusion now ends for those from `node`, because `node` may restart and lead again.
         turn.leader_balance.lock().allow_offers_from(node);
         for (_, replica) in groups.iter_mut() {
             replica.fail_forwarded(turn, node);

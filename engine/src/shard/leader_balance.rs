@@ -13,8 +13,8 @@
 //! moves it, or when the former leader shuts down or has a failing disk. Balancing must not undo such a transfer. The node therefore
 //! does not offer an unrequested leadership, and does not count it when it computes the number of offers.
 //!
-//! Leaderships do not circulate forever: each one moves either to a node below its limit, or to a preferred leader that will not offer
-//! it again. Nodes that run an earlier release ignore offers, and make none.
+//! Leaderships do not circulate forever: each leadership moves either to a node below its limit, or to a preferred leader that will not
+//! offer it again. Nodes that run an earlier release ignore offers, and make none.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -11,7 +11,8 @@
 //! - A node above its limit sends other voters **offers** of some leaderships (`offer_leaderships`). A voter accepts an offer by
 //!   sending a request.
 //!
-//! Setting `lead_again_ticks` to 0 disables both ways. A node that was deposed uses neither during its [probation](super::probation).
+//! Setting `lead_again_ticks` to 0 disables both ways. A node that has lost a leadership through an election is on
+//! [probation](super::probation) for a while. It then sends no requests, and accepts no offers.
 //!
 //! Balancing must not undo a transfer that had another cause, such as an operator's command, a shutdown or a failing disk. Suppose
 //! that node A hands a group to node B for such a cause. B has received that leadership **unrequested**, and does not offer it to
@@ -67,8 +68,8 @@ pub(super) struct LeadershipRequests {
 }
 
 impl<P, R> Replica<P, R> {
-    /// Schedules a first leadership request if this replica is the preferred leader but does not lead. Cancels the scheduled request
-    /// if it is no longer needed, which also resets the backoff. `turn` is the state that the shard shares with all its replicas.
+    /// Schedules a first leadership request if this replica is the preferred leader but does not lead. A scheduled request that is no
+    /// longer needed is cancelled, which also resets its delay. `turn` is the state that the shard shares with all its replicas.
     pub(super) fn update_leadership_request(&mut self, turn: &mut Turn<P, R>) {
         let is_scheduled = self.leadership_request_tick != 0; // the field holds the due tick, or 0 for no request
         // A request that is scheduled and still needed keeps its delay.
@@ -78,7 +79,8 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Puts the node on probation if `leader` has replaced this replica without a transfer. A leader that has lost its vote had to go.
+    /// Puts the node on probation if `leader` has replaced this replica without a transfer. A replica that is no longer eligible had to
+    /// step down anyway, so it causes no probation.
     pub(super) fn check_deposition(&mut self, turn: &Turn<P, R>, leader: NodeId) {
         let node = self.raft.node();
         let is_deposed = self.raft.take_unplanned_step_down() && leader != node;

@@ -50,7 +50,8 @@ impl<P, R> Shard<P, R> {
             {
                 replica.set_desired_membership(turn, Some(desired_membership));
             }
-            // The startup could restore no state. A recorded failure has had its event already.
+            // A replica for which the startup could restore no state is reported as halted. A replica with a recorded `failure` is skipped,
+            // because `stop_serving` has already emitted its event.
             if let (None, Some(error)) = (replica.failure(), replica.reported_failure()) {
                 turn.emit(GroupEvent::Halted { group, error });
             }

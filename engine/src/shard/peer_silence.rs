@@ -34,7 +34,7 @@ pub(super) struct SilenceDetector {
 }
 
 impl SilenceDetector {
-    /// Whether any connected peer is not silent. Without pulses from the transport, the node assumes so.
+    /// Whether any connected peer is not silent. Always true if the transport reports no pulses.
     pub(super) fn hears_peers(&self) -> bool {
         self.silent.len() < self.last_activity.len() || !self.has_pulses
     }

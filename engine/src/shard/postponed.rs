@@ -1,13 +1,14 @@
-//! Postpones the inputs for which nothing waits, so that they cost no visit of their own.
+//! Postpones a replica's non-urgent inputs until the shard (its event loop) has another reason to run that replica.
 //!
 //! A **visit** loads a replica into the CPU cache, passes it its inputs, and collects its output. With thousands of groups, the
 //! visits take most of a shard's time. Two frequent inputs usually only update a replica's bookkeeping:
 //!
-//! - The report that the state machine has applied entries. Their clients already have their responses.
+//! - The report that the state machine has applied entries. The clients of those entries already have their responses.
 //! - A follower's acknowledgement of entries that the other replicas have already committed.
 //!
 //! Such an input waits beside the replica's pointer in the shard's table, and the replica receives it at the start of its next visit.
-//! Each visit ends by deciding which of the two may wait. To Raft, they look like a slow state machine and a reordered message.
+//! Each visit ends by deciding which of the two kinds may wait. To Raft, a postponed report looks like a slow state machine, and a
+//! postponed acknowledgement like a reordered message.
 //!
 //! Three rules keep the delay harmless:
 //!

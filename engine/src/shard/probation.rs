@@ -8,12 +8,15 @@
 //! 3. It stalls again.
 //!
 //! A deposed node is therefore on **probation**: it requests no leadership, and accepts no offer. The probation ends when the node has
-//! stayed well for `lead_again_ticks`. That time doubles with each **relapse**, which is a deposition after the end of a probation.
+//! stayed **well** (not deposed, paused or cut off from all peers) for `lead_again_ticks`. That time doubles with each **relapse**, which
+//! is a deposition after the end of a probation.
+//!
 //! The node can still win an ordinary election, so a wrong probation only leaves the leaders unevenly spread.
 
 use crate::types::Moment;
 
-/// The maximum number of times that the length of a probation doubles. A node that stays well for the longest probation is forgiven.
+/// The maximum number of times that the length of a probation doubles. A node that stays well for the length of the longest probation is
+/// *forgiven*: its next probation has the initial length again.
 const MAX_DOUBLINGS: u32 = 8;
 
 /// What the node observes about itself in one tick.
@@ -35,7 +38,7 @@ pub(super) struct Probation {
 }
 
 impl Probation {
-    /// Whether the node is on probation. `first_ticks` is the length of the first one.
+    /// Whether the node is on probation. `first_ticks` is the length of a first probation.
     pub(super) fn is_active(&self, first_ticks: u32) -> bool {
         self.well_ticks < self.length_ticks(first_ticks)
     }
@@ -57,12 +60,14 @@ impl Probation {
         (is_new && self.is_active(first_ticks)).then(|| self.length_ticks(first_ticks))
     }
 
-    /// Advances the probation by one tick. An isolation or a pause restarts it, even if the node has led no group.
-    /// A pause is a gap of more than `election_ticks` between two ticks.
+    /// Advances the probation by one tick. Two events restart it, even if the node has led no group:
+    /// - An *isolation*: the node hears no peer.
+    /// - A *pause*: more than an election timeout has passed on the clock since the previous tick.
     pub(super) fn on_tick(&mut self, observed: Observation, first_ticks: u32, election_ticks: u32) {
         let previous_tick = self.previous_tick.replace(observed.now);
         let was_paused = previous_tick.is_some_and(|it| observed.now > it.after(election_ticks));
-        // After a probation, only a deposition counts. The node hears no peer while the only other node restarts, for example.
+        // Outside a probation, a pause or an isolation is not penalised, because the node may be healthy. For example, it hears no peer
+        // while the only other node restarts.
         if (was_paused || !observed.hears_peers) && self.is_active(first_ticks) {
             self.well_ticks = 0;
         }

@@ -25,7 +25,7 @@
 //!
 //! The repair (`on_unreadable`) depends on whether the entry is applied:
 //!
-//! - An applied entry is compacted once a snapshot covers it.
+//! - An applied entry is compacted once the durable state (a snapshot, or a flush of the state machine) covers it.
 //! - Otherwise the state is restored from a snapshot that covers the entry: the replica's own if possible, or else a peer's.
 
 use super::ApplyTask;
@@ -233,8 +233,8 @@ impl<P, R> Replica<P, R> {
 
     /// Starts the next remedy after the state machine has rejected the snapshot at `index`.
     ///
-    /// A newer snapshot that fails during a repair is no progress. It counts as the same failure. Otherwise a group with
-    /// ongoing writes would send one snapshot after another, without a pause.
+    /// A snapshot that fails during a repair counts as the same failure, even if its index is higher. Otherwise a group with ongoing writes
+    /// would send one snapshot after another, without a pause.
     pub(super) fn on_restore_failed(
         &mut self,
         turn: &mut Turn<P, R>,
@@ -324,7 +324,7 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Compacts unreadable entries once a snapshot covers them. Until then, their log file and all later ones stay on the disk.
+    /// Compacts unreadable entries once the durable state covers them. Until then, their log file and all later ones stay on the disk.
     pub(super) fn compact_unreadable(&mut self, turn: &mut Turn<P, R>) {
         let unreadable = self.raft.log().unreadable(); // the last unreadable index, or zero if there is none
         // A witness has no state to rebuild from its entries, so it needs no snapshot.

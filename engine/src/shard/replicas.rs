@@ -24,7 +24,7 @@ pub(super) struct Replicas<P, R> {
 pub(super) struct Slot<P, R> {
     /// The replica is boxed, which keeps the table small for look-ups.
     pub replica: Box<Replica<P, R>>,
-    /// The inputs that wait for the replica's next visit.
+    /// The inputs that wait until the shard next runs the replica ([`super::postponed`]).
     pub postponed: Postponed,
 }
 

@@ -34,8 +34,8 @@ pub struct Supervision {
     /// Tracks whether several groups compete for the log ([`super::pacing`]). Only the shards use it. It is here because all shards
     /// of the node need the same instance.
     pub(super) log_writers: LogWriters,
-    /// The groups for which the state machine had a state at their last bootstrap call. The host records them before it passes a call
-    /// on, because a shard must not wait for the state machine.
+    /// The groups that already had data in the state machine at their last bootstrap call. `Host`, the engine's API, records them before it
+    /// passes the call to a shard, because a shard must not wait for the state machine.
     groups_with_state: Mutex<BTreeSet<GroupId>>,
 }
 
@@ -60,7 +60,7 @@ impl Supervision {
         self.pending_exports.lock().iter().copied().collect()
     }
 
-    /// Records whether the state machine has a state of a group that is about to be bootstrapped.
+    /// Records whether the state machine already has data of a group that is about to be bootstrapped.
     pub(crate) fn set_has_state(&self, group: GroupId, has_state: bool) {
         let mut groups = self.groups_with_state.lock();
         if has_state {

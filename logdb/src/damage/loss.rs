@@ -24,7 +24,7 @@ impl Walk<'_> {
     /// | There is none | The rest of this segment |
     /// | Later in this segment | The bytes up to that header |
     /// | At `offset` | That header's batch, or only its corrupt blocks |
-    /// | In a later segment | The rest of this segment, or nothing if the segment just ends at `offset` |
+    /// | In a later segment | The rest of this segment, if it held missing batches or `offset` is 0. Otherwise nothing |
     pub(super) fn determine_loss(
         &self,
         reader: &SegmentReader,
@@ -40,9 +40,9 @@ impl Walk<'_> {
             header,
         }) = next_header
         else {
-            // No valid header follows. `last_sequence` is the last batch that the walk has passed. All later batches are lost, up to
-            // `durable_through`, the last one that is known to have been durable. Without a later header, that knowledge comes from the
-            // record of an earlier repair.
+            // No valid header follows, so no header shows how many batches are lost. The record of an earlier repair shows instead that the
+            // batches up to `durable_through` were durable. The lost batches are those after `last_sequence`, the last one that the walk
+            // has passed, up to `durable_through`.
             let first_sequence = self.last_sequence.map_or(1, |last| last + 1);
             let loss = Loss::Bytes {
                 end: length,
@@ -92,17 +92,18 @@ impl Walk<'_> {
             }
             return Ok(Some((Loss::Blocks { offsets }, batch_end)));
         }
-        // The next valid header is in a later segment. If the last batch so far is 10, the cases are:
-        // 1. The next segment starts with batch 11: nothing is missing.
-        // 2. The next segment starts with batch 13: batches 11 and 12 can only have been in the rest of this segment.
-        // 3. The next segment has a corrupt start: any missing batches are attributed to that later region.
+        // The next valid header is in a later segment. Suppose that the walk has passed batch 10:
+        // 1. The next segment starts with batch 11. No batch is missing.
+        // 2. The next segment starts with batch 13. Batches 11 and 12 can only have been in the rest of this segment.
+        // 3. The next segment starts with no valid header. Any missing batches count towards that segment's loss, not this one's.
         let header_starts_next_segment = header_segment == segment.next() && header_offset == 0;
         let were_missing_batches_here = header_starts_next_segment && !is_in_sequence;
         if offset > 0 && !were_missing_batches_here {
-            return Ok(None); // the segment ends normally
+            return Ok(None); // case 1 or 3: this segment's last batch ends at `offset`
         }
-        // The rest of this segment is lost. In case 2, it held the missing batches. Cases 1 and 3 get here only if `offset` is 0, which
-        // means that the whole segment is unreadable. Its bytes are then recorded as lost, with an empty range of batches.
+        // The rest of this segment is lost:
+        // - In case 2, the loss includes the missing batches.
+        // - In cases 1 and 3, `offset` is 0, so the whole segment is unreadable. The loss includes its bytes, but no batch.
         let next_sequence = if header_starts_next_segment {
             header.sequence
         } else {

@@ -31,14 +31,14 @@ pub struct Bucket {
     prefix: Path,
     /// The local folder of a `file://` URL.
     root: Option<PathBuf>,
-    /// Whether a node has opened the bucket, and not an operator's command.
+    /// True if a node has opened the bucket, and false if an operator's command has.
     is_node: bool,
     pub(crate) keys: Keyring,
     runtime: Handle,
     /// Signals when the [`Closer`] is dropped.
     is_closed: watch::Receiver<()>,
-    /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock. It is 0 until an object is listed,
-    /// so nothing expires before then.
+    /// The newest upload time that any listing has shown, in milliseconds by the bucket's clock. The value is 0 until an object is listed,
+    /// so no backup expires before then.
     newest_upload_millis: AtomicU64,
     /// The number of requests made. Retries and further pages of a listing are not counted.
     pub requests: AtomicU64,

@@ -30,7 +30,7 @@ pub const GRACE: Duration = Duration::from_secs(10);
 /// The body of a heartbeat. For compatibility, fields may only be added.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
-    /// The time at which the node wrote this heartbeat.
+    /// The time at which the node wrote this heartbeat, in milliseconds since 1970.
     #[prost(uint64, tag = "1")]
     pub millis: u64,
     /// The node's backup interval.
@@ -49,7 +49,7 @@ pub struct Heartbeat {
 /// one begins when the group is recovered from a lost quorum, or when its disks are rolled back.
 ///
 /// The claim for the cluster's metadata group uses two fields differently:
-/// - `timeline` is the generation of the metadata, which rises with each recovery of that group.
+/// - `timeline` is the `GENERATION` field of [`crate::name`], which rises with each recovery or rollback of that group.
 /// - `index` is the revision of the metadata.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Claim {
@@ -70,8 +70,8 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// Clears a `complete_millis` that is later than `now`. Such a time comes from a clock that was ahead, and would outrank the
-    /// correct times of later claims. `ORDER_TOLERANCE` allows for the small difference between two correct clocks.
+    /// Resets `complete_millis` to 0 (unknown) if it is later than `now`. Such a time comes from a clock that was ahead, and would win over
+    /// the correct times of later claims. `ORDER_TOLERANCE` allows for the small difference between two correct clocks.
     pub fn retract_after(&mut self, now: Time) {
         if Time(self.complete_millis).minus(ORDER_TOLERANCE) > now {
             self.complete_millis = 0;
@@ -143,10 +143,11 @@ impl Heartbeats {
         })
     }
 
-    /// Returns the time up to which a group's backup has all changes. `objects` lists the backup's objects in order. Returns `None`
-    /// if they end before the group's claim, which means that some are missing.
+    /// Returns the time up to which a group's backup has all changes. `objects` lists the backup's objects in order. The result is `None`
+    /// if the objects stop short of the end that the group's claim states, which means that some are missing.
     pub(crate) fn complete_until(&self, group: u32, objects: &[Listed]) -> Option<Time> {
-        // `objects` may end with an object of an earlier group that this group has replaced. Such an object does not count.
+        // A restore moves a key-value store to a new group, so `objects` may span several groups. If the new `group` has uploaded nothing
+        // yet, the last object belongs to its predecessor, and does not count.
         let last_object = objects
             .last()
             .filter(|object| object.name.timeline.group == group);
@@ -162,7 +163,10 @@ impl Heartbeats {
 }
 
 impl Archive {
-    /// Reads the heartbeats of all nodes. A claim follows its uploads, so a later listing of the bucket includes all claimed objects.
+    /// Reads the heartbeats of all nodes.
+    ///
+    /// A node writes a claim only after it has uploaded the claimed objects. A listing of the bucket that starts after this call therefore
+    /// includes those objects.
     pub fn heartbeats(&self) -> Result<Heartbeats, Error> {
         let mut all = Heartbeats::default();
         for object in self.list::<HeartbeatName>(HEARTBEATS, None)? {
@@ -171,8 +175,8 @@ impl Archive {
                 Err(error) if error.is_unreadable() => continue,
                 read => read?,
             };
-            // Limit the times by the bucket's clock. Otherwise a clock that was ahead would make the backup look current for days
-            // after its cluster has stopped.
+            // Limit the times by the bucket's clock. Otherwise a writer's clock that was days ahead would make the backup look current for
+            // days after the cluster has stopped.
             let writer_time = Time(heartbeat.millis);
             heartbeat.millis = cap_by_bucket_time(writer_time, object.stored).0;
             let clock_ahead_millis = writer_time.0 - heartbeat.millis;

@@ -35,7 +35,7 @@ impl Marks {
 
     /// Records the revision that the group had just before `now`. A `revision` of `None` means no change since the node's start.
     pub fn sample(&mut self, now: Time, revision: Option<i64>) {
-        // If the clock goes back, `behind_since` follows it. Otherwise the backup would show no lag until the clock has caught up.
+        // If the clock goes back, `behind_since` is lowered to `now`. Otherwise the backup would show no lag until the clock has caught up.
         self.behind_since = self.behind_since.map(|since| since.min(now));
         let last_revision = self.last_sample.map(|last| last.revision);
         // The sampled revision never goes back. `None` is less than any revision, so it repeats the last sample's revision.

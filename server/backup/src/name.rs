@@ -161,8 +161,8 @@ impl Display for Piece {
 /// The version of the directory's records: `((generation, revision), term of the directory's leader)`.
 pub type RecordsPosition = ((u32, u64), u64);
 
-/// The number of bits for the generation. They suffice, because each generation needs its own id from the small range of group ids
-/// that is reserved for the directory.
+/// The number of bits for the generation. 16 bits suffice, because each generation needs its own group id, and only a small range of ids is
+/// reserved for the directory.
 const GENERATION_BITS: u32 = 16;
 
 /// The name of an object with all records of the directory.

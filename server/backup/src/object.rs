@@ -40,7 +40,8 @@ pub struct Header {
     /// A checksum of the group's state. It is `None` while a compaction is still removing old revisions.
     #[prost(fixed64, optional, tag = "1")]
     pub digest: Option<u64>,
-    /// A checksum of the group's leases, users and roles. A new leader uses it to detect whether they have changed since this object.
+    /// A checksum of the group's leases, users and roles. A new leader uses it to detect whether those settings have changed since this
+    /// object.
     #[prost(fixed64, tag = "2")]
     pub settings_sum: u64,
     /// The times at which the group reached the revisions in this object.
@@ -50,8 +51,8 @@ pub struct Header {
     /// therefore means that a slice is lost.
     #[prost(bool, tag = "4")]
     pub follows_slices: bool,
-    /// Set on a slice that was written while its base was still uploading. If that base is missing, its upload may never have
-    /// finished, so the absence does not count as damage.
+    /// Set on a slice that was written while its base was still uploading. That upload may never have finished, so a missing base does not
+    /// count as damage.
     #[prost(bool, tag = "5")]
     pub lacks_base: bool,
     /// Whether some `marks` were dropped to save memory during an outage of the bucket. The group may then have changed between two

@@ -34,8 +34,8 @@ pub struct Snapshot {
     joined: Joined,
     /// The restored revision, and a time by which the group had reached it.
     pub moment: Moment,
-    /// Set if etcd's users or roles have changed so near the restore point that the order of the two is unknown. Both then lie within
-    /// one object. The value is the time at which that object ends, so the change happened no later.
+    /// Set if one object spans both the restore point and a change of etcd's users or roles, so that it is unknown which came first. The
+    /// value is the time at which that object ends, so the change happened no later.
     pub users_changed_by: Option<Time>,
 }
 

@@ -52,8 +52,8 @@ impl Keep {
 
     /// Returns the prefix of `objects` that can contain the anchor.
     ///
-    /// The prefix ends before the first object that is recent by both clocks. An old timestamp after that object must come from a wrong
-    /// clock.
+    /// The prefix ends before the first object that is recent by both clocks. If a later object has an old timestamp, that timestamp must
+    /// come from a wrong clock.
     fn anchor_candidates<N: Stamped>(self, objects: &[Listed<N>], now: Time) -> &[Listed<N>] {
         let is_old_by_either_clock = |it: &&Listed<N>| {
             let earlier = it.name.writer_time().min(it.stored);
@@ -94,7 +94,8 @@ impl Archive {
         Ok(self.bucket.now())
     }
 
-    /// Deletes a group's objects before its anchor, after checking that the anchor is readable. The caller writes `own_timeline`.
+    /// Deletes a group's objects before its anchor, after checking that the anchor is readable. `own_timeline` is the timeline to which the
+    /// calling leader uploads.
     pub fn thin_group(&self, own_timeline: Timeline, keep: Keep) -> Result<(), Error> {
         let objects = self.list(&group_folder(own_timeline.group), None)?;
         // An anchor at index 0 has no objects before it.

@@ -59,7 +59,8 @@ pub fn descends(current: &Records, stored: &Records) -> bool {
         && unmatched_groups.is_empty()
 }
 
-/// Whether the `stored` records come from a recovery that `current` has missed, and that has declared `node` lost ("retired" it).
+/// Whether a recovery has excluded `node`: the `stored` records come from a recovery that `current` has missed, and list the node as
+/// permanently lost ("retired").
 ///
 /// Such a node must not begin a timeline, because its outdated records would hide those of the recovered cluster.
 pub fn is_left_out(node: u32, current: &Records, stored: &Records) -> bool {

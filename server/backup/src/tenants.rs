@@ -124,7 +124,8 @@ impl Tenants {
         let newest_readable = newest_readable.ok_or(Error::NoRecords { directory })?;
         // `capped_time` is the writer's timestamp, or the bucket's if the writer's clock was ahead.
         let time = newest_readable.capped_time();
-        // A version is ordered by its generation, which rises when the directory is recovered or rolled back, and then by its revision.
+        // Versions are ordered by `generation`, and then by `revision`. `generation` is the packed field of the object's name, so it rises
+        // with each recovery and with each rollback of the directory.
         let ((generation, revision), _term) = newest_readable.name.position;
         let (last_listed_version, _term) = self.copies[self.copies.len() - 1].name.position;
         // A claim is the part of a heartbeat that says where one group's backup ends. A claim for the directory states the last
@@ -166,9 +167,9 @@ impl Tenants {
     }
 
     /// Whether this cluster may have taken over the tenants of the cluster `other`. The rule depends on the last heartbeat of `other`:
-    /// - If its next heartbeat is overdue, `other` has stopped. This cluster must have been active after the last one.
-    /// - Otherwise this cluster must have begun after the last one. That excludes a cluster that was restored as a test while `other`
-    ///   kept running.
+    /// - If the next heartbeat is overdue, `other` has stopped. This cluster must then have been active after that last heartbeat.
+    /// - Otherwise this cluster must have begun after that last heartbeat. That excludes a cluster that was restored as a test while
+    ///   `other` kept running.
     pub fn has_outlived(&self, other: &Self) -> bool {
         let last_heartbeat = other.heartbeats.last().unwrap_or_default();
         let has_stopped = other
@@ -262,7 +263,7 @@ impl Tenants {
     /// Returns the groups in the version of the records that `self.copies[index]` holds. If no copy of that version is readable,
     /// the nearest earlier readable copy is used.
     fn groups_in(&self, index: usize) -> Result<Vec<GroupRecord>, Error> {
-        // `last_records` searches backwards, so the slice must include the version's second copy.
+        // `last_records` searches backwards, so its input must include the version's second copy.
         let next_copy = self.copies.get(index + 1);
         let next_is_same_version =
             next_copy.is_some_and(|next| next.name.position == self.copies[index].name.position);
@@ -314,7 +315,7 @@ impl Tenants {
         if newest.state() != State::Purged {
             return Ok(Some(newest.clone()));
         }
-        // A *timeline* is a run of copies without a rollback between them. The timelines are searched from the newest to the oldest.
+        // A *timeline* is a series of copies without a rollback between them. The timelines are searched from the newest to the oldest.
         // `end` is the index after the current timeline's last copy.
         let mut end = self.usable_copy_count;
         for timeline in timelines(&self.copies[..end]).rev() {

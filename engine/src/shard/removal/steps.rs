@@ -144,7 +144,7 @@ impl<P, R> Shard<P, R> {
         };
         match done {
             // A save or a restore has ended. The deletion waits for these tasks, but ignores their results.
-            // `Kept` is a save that needed no file. `Unsound` is a failed save. `NotTaken` and `Lost` are failed restores.
+            // `Kept` is a completed flush. `Unsound` is a save that has found the state corrupt. `NotTaken` and `Lost` are failed restores.
             SnapshotDone::Saved { .. }
             | SnapshotDone::Kept { .. }
             | SnapshotDone::NotSaved

@@ -186,7 +186,8 @@ impl<P, R> Replica<P, R> {
 
     /// Handles the end of the connection to `node`. The responses to all requests that were forwarded to it are lost.
     pub(in crate::shard) fn fail_forwarded(&mut self, turn: &mut Turn<P, R>, node: NodeId) {
-        // A proposal that this replica has held back as a leader goes to the present leader, whatever its `sent_to` says.
+        // A proposal that this replica has held back while it led has this node as its `sent_to`, but is later forwarded to the current
+        // leader. Such a proposal therefore fails too if `node` is that leader.
         let (own, is_leader) = (self.raft.node(), self.raft.leader() == Some(node));
         self.fail_requests_sent_to(turn, |to| to == node || (is_leader && to == own));
     }
@@ -194,7 +195,8 @@ impl<P, R> Replica<P, R> {
     /// Fails the requests that were forwarded to a former leader whose node is silent. Their callers could otherwise wait until the
     /// connection ends, although the group has a new leader.
     ///
-    /// A change of leader alone is no reason. After a transfer, the former leader refuses such a request, which can then be repeated.
+    /// A change of leader alone fails no request. After a leadership transfer, the former leader still responds with a refusal, so the
+    /// caller knows that a retry is safe.
     pub(in crate::shard) fn fail_forwarded_to_silent(&mut self, turn: &mut Turn<P, R>) {
         if let Some(leader) = self.raft.leader()
             && !turn.silence.silent.is_empty()

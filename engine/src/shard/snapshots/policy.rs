@@ -5,10 +5,16 @@
 //! - A **snapshot** writes a copy of the whole state to a file.
 //! - A **flush** makes the state durable in the state machine's own storage. It is possible only if that state survives a restart.
 //!
-//! A corrupt state must be rebuilt from a snapshot, so the peers decide which kind a replica uses:
+//! Once the log is compacted, a corrupt state can be rebuilt only from a snapshot. That snapshot comes from another voter, or from a file
+//! that the replica keeps itself, called its **fallback**. The kind of save therefore depends on the group's membership too:
 //!
-//! - If another voter stores the data, that voter can send the snapshot. The replica then flushes if it can.
-//! - A replica that has no such peer, or cannot flush, keeps a snapshot file of its own. That file is its **fallback**.
+//! | Another voter stores the data | The state survives a restart | Kind of save |
+//! |---|---|---|
+//! | Yes | Yes | A flush. The replica keeps no fallback. |
+//! | Yes | No | A snapshot, which becomes the fallback. |
+//! | No | Either | A snapshot, which becomes the fallback. |
+//!
+//! Only a replica in the last row depends on its fallback. Such a replica replaces a missing fallback even if no compaction is due.
 //!
 //! A leader also writes a snapshot when a lagging peer needs one.
 //!
@@ -24,7 +30,7 @@ use crate::space::{Priority, Purpose};
 use crate::types::{GroupId, Index};
 
 impl<P, R> Replica<P, R> {
-    /// Starts a save if a compaction is due, if a peer needs a snapshot, or if the fallback is missing.
+    /// Starts a save if a compaction is due, if a peer needs a snapshot, or if the replica depends on a fallback that is missing.
     pub(in crate::shard) fn maybe_save(&mut self, turn: &mut Turn<P, R>) {
         let is_compaction_due = self.is_compaction_due(turn);
         let submitted_index = self.raft.log().applying();
@@ -53,7 +59,7 @@ impl<P, R> Replica<P, R> {
                 self.snapshots.min_index_for_peer = Index::ZERO; // Raft repeats the request when the peer responds again
             }
         }
-        // No snapshot for a peer has started, so the replica saves for its own needs: by a flush if it can, and else by a new fallback.
+        // No snapshot for a peer has started, so the replica saves for its own needs: by a flush, or by writing a fallback.
         if is_flush_due {
             // The flush also deletes the snapshot files before the given index.
             self.start_flush(turn, self.oldest_useful_snapshot_index());
@@ -65,19 +71,22 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Whether the replica needs a fallback, and has no usable one. It needs one if no other voter has the data. A snapshot is usable only
-    /// while the log still has all entries after it.
+    /// Whether the replica depends on a fallback, because no other voter stores the data, but has no usable one.
+    ///
+    /// A snapshot is usable only while the log still has all entries after it.
     fn lacks_fallback(&self) -> bool {
         self.snapshots.index() < self.raft.log().first().prev() && !self.has_other_data_voter()
     }
 
-    /// Starts to write a new fallback. Returns false if there is no disk space, or if no snapshot can start now.
+    /// Starts to write a fallback. Returns false if there is no disk space, or if no snapshot can start now.
     pub(in crate::shard) fn start_fallback_snapshot(&mut self, turn: &mut Turn<P, R>) -> bool {
-        // The purpose decides how much disk space must be free for the file.
+        // The purpose determines how much disk space must be free for the file:
+        // - `NewFallback`: no usable fallback exists. The log is already compacted, so the file frees nothing, and needs ample space.
+        // - `Fallback`: the file lets the replica compact its log and delete the previous file, so less free space suffices.
         let purpose = if self.lacks_fallback() {
-            Purpose::NewFallback // needs ample space: the log is compacted already, so the file frees nothing
+            Purpose::NewFallback
         } else {
-            Purpose::Fallback // needs less space: the file lets the replica compact its log and delete the previous file
+            Purpose::Fallback
         };
         let is_reserved =
             self.savable_index(turn).is_some() && self.reserve_disk_space(turn, purpose);
@@ -87,7 +96,7 @@ impl<P, R> Replica<P, R> {
         is_reserved
     }
 
-    /// Flushes a persistent state as a last resort, when a compaction is due but no new fallback could be started. Without this flush:
+    /// Flushes a persistent state as a last resort, when a compaction is due but no fallback can be written. Without this flush:
     ///
     /// 1. The disk has no space for another copy of the state.
     /// 2. The log grows until the disk is full.
@@ -97,9 +106,10 @@ impl<P, R> Replica<P, R> {
     /// when the disk is almost full.
     fn maybe_flush_without_fallback(&mut self, turn: &mut Turn<P, R>) {
         let account = &turn.peer_budget.account;
-        // `account` tracks the node's free disk space. A `floor` is the space that one kind of work must leave free: usually 320 MiB for
-        // client writes (`Puts`), and 576 MiB for unused files (`Spare`). The disk counts as almost full when client writes have less
-        // room left than the difference, 256 MiB.
+        // The disk counts as almost full if `margin` more bytes of client writes (`Puts`) would not fit.
+        //
+        // `account` tracks the node's free disk space, and a `floor` is the space that one kind of work must leave free. The floors are
+        // usually 576 MiB for `Spare` and 320 MiB for `Puts`, so `margin` is 256 MiB.
         let margin = account.floor(Priority::Spare) - account.floor(Priority::Puts);
         let is_disk_almost_full = || !account.fits(Priority::Puts, margin);
         if turn.is_state_persistent && (self.lacks_fallback() || is_disk_almost_full()) {
@@ -121,7 +131,7 @@ impl<P, R> Replica<P, R> {
         let entries_since_save = submitted_index.0.saturating_sub(durable_index.0);
         let is_log_long = entries_since_save >= turn.config.snapshot_entries
             || bytes_since_save >= turn.config.snapshot_bytes;
-        // A snapshot writes the whole state, so a larger state waits for a longer log. A flush never waits for that.
+        // A snapshot writes the whole state, so the log must be longer for a larger state. This condition does not apply to a flush.
         let is_worth_cost = || {
             self.saves_by_flush(turn)
                 || is_worth_saving(bytes_since_save, (turn.estimate_snapshot_bytes)(self.group))
@@ -135,7 +145,7 @@ impl<P, R> Replica<P, R> {
             || would_cover_unreadable
     }
 
-    /// Whether another voter stores the data too. A replica without such a peer needs a fallback.
+    /// Whether another voter stores the data too. A replica without such a peer depends on its fallback.
     pub(in crate::shard) fn has_other_data_voter(&self) -> bool {
         let configuration = self.raft.configuration();
         // The halves are the two voter sets of a joint configuration. `may_lead` is true for each voter that stores data.

@@ -1,9 +1,9 @@
 //! Tests whether a node can read what it writes to its bucket.
 //!
 //! The test has two uses:
-//! - A node passes it before its first upload. Some servers and some permissions accept uploads that nobody can read.
-//! - It separates one unreadable object from a bucket that is out of service. A lifecycle rule may have archived the object, or its
-//!   key in a key service may be disabled. The backup then continues as it does after damage.
+//! - A node must pass the test before its first upload, because some servers and permission settings allow uploads but no reads.
+//! - After a failed read, the test shows whether only one object is unreadable, or the whole bucket. For example, an S3 lifecycle rule may
+//!   have archived the object, or its key in a key management service may be disabled. Such an object counts as damaged.
 
 use std::io;
 use std::ops::Range;
@@ -15,11 +15,11 @@ use super::Bucket;
 use crate::Error;
 
 const CONTENT: &[u8] = b"multiraft tests its bucket with this object, and deletes it at once.\n";
-/// The bytes that are read back. All downloads are ranges.
+/// The bytes that are read back. The test reads a byte range, because all real downloads do.
 const RANGE: Range<usize> = 10..30;
 /// The text in which `object_store` reports a response's status. Its errors have no typed form of that status.
 const STATUS_PREFIX: &str = "non-2xx status code: ";
-/// The statuses with which a server can refuse one object for good. Timeouts and throttling are not among them.
+/// The statuses with which a server can permanently refuse one object. Timeouts and throttling are not among them.
 const REFUSALS: [&str; 4] = ["400", "403", "409", "500"];
 
 impl Bucket {
@@ -51,10 +51,11 @@ impl Bucket {
         .into())
     }
 
-    /// Handles a failed read of a range. A node that passes the round trip reads again, and a second refusal counts as damage.
+    /// Handles a failed read of a range. If the server has refused the read and [`Self::check_round_trip`] succeeds, a node repeats the
+    /// read. A second refusal is reported as damage.
     ///
-    /// A command reports the failure unchanged. Damage would let a restore fall back to an older point, although the operator can make
-    /// the object readable again.
+    /// An operator's command gets the original error. A report of damage would let a restore fall back to an older point, although the
+    /// operator can make the object readable again.
     pub(super) fn read_after_failure(
         &self,
         name: &str,

@@ -1,8 +1,9 @@
 //! Corrects the responses of an S3 server before `object_store` reads them.
 //!
-//! - An error's body is reduced to its code and its message, because the library prints that body. Amazon repeats the session token in
-//!   it, as in the errors `ExpiredToken` and `SignatureDoesNotMatch`.
-//! - Some servers send a byte range with the status 200. The library demands 206, and checks the range itself.
+//! - The body of an error response is reduced to its code and its message. `object_store` prints that body, and Amazon includes the secret
+//!   session token in some bodies, such as those of `ExpiredToken` and `SignatureDoesNotMatch`.
+//! - The status 200 of a response with a byte range, which some servers send, becomes the 206 that `object_store` requires. That is safe,
+//!   because `object_store` checks the range itself.
 
 use object_store::ClientOptions;
 use object_store::client::{
@@ -35,7 +36,7 @@ impl HttpService for Client {
         if head.status == StatusCode::OK && head.headers.contains_key(CONTENT_RANGE) {
             head.status = StatusCode::PARTIAL_CONTENT;
         } else if !head.status.is_success() {
-            // The status stays useful if the body breaks off.
+            // A failure to read the body is ignored, because the status alone is still useful.
             let bytes = body.bytes().await.unwrap_or_default();
             let token = token.as_ref().and_then(|token| token.to_str().ok());
             body = summary(&String::from_utf8_lossy(&bytes), token).into();

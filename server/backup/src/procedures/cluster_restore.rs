@@ -164,7 +164,7 @@ impl Restore {
     ) -> Result<Outcome, Error> {
         let source = &self.source;
         let tenant = tenant_of(group, source.directory());
-        // The tenant's newest group in the target cluster decides.
+        // If the target cluster already knows the tenant, the state of the tenant's newest group there determines the outcome.
         let mut existing_groups = self.existing_groups.iter();
         match existing_groups.rfind(|it| tenant_of(it, self.target_directory_id) == tenant) {
             Some(last) if last.state() == State::Purged => return Ok(Outcome::Erased),

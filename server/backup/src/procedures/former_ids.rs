@@ -2,8 +2,9 @@
 //! `group restore` call this module.
 //!
 //! A client certificate names its group by id, as in `g7`. Each cluster's directory (its metadata group) allocates ids from the
-//! same first value. Without this module: 1. a new group gets an id that another tenant had in the source; 2. that tenant's old
-//! certificate grants access to the new group.
+//! same first value. Without this module:
+//! 1. A new group gets an id that another tenant had in the source.
+//! 2. That tenant's old certificate grants access to the new group.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,7 @@ pub(super) async fn skip_source_ids(source: &Source, directory: &Directory) -> R
     if target_directory_id == source.directory() {
         return Ok(());
     }
-    let spread = u32::try_from(target_directory_id % SPREAD_IDS).expect("the remainder is small");
+    let spread = u32::try_from(target_directory_id % SPREAD_IDS).expect("SPREAD_IDS fits u32");
     let least_group_id = source
         .tenants
         .next_group_id

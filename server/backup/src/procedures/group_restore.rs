@@ -111,7 +111,7 @@ pub async fn restore(
     let (target_directory_id, existing_groups) =
         (directory_id(&directory), all_groups(&directory).await?);
     // Step 1: upload the last writes of the group that the request names in the target. A live (not deleted) group is preferred.
-    // The next choice is the group that was deleted last, which is also the last to be purged (erased from the nodes).
+    // The next choice is the most recently deleted group, which has the latest time for its purge (its erasure from the nodes).
     let candidates = existing_groups.iter().filter(|group| match &request.group {
         GroupRef::Name(name) => group.name == *name,
         GroupRef::Id(id) => group.group_id == id.0,

@@ -37,8 +37,8 @@ pub struct Request {
 pub struct Verification<'a> {
     source: &'a Source,
     request: Request,
-    /// The time from which ages are measured. It is fixed, because the nodes' reports of their upload progress (`heartbeats`) are
-    /// read from the bucket only once.
+    /// The time from which ages are measured. The time is taken once, because the nodes' reports of their upload progress (`heartbeats`)
+    /// are read from the bucket only once.
     pub began: Time,
     /// The groups to verify.
     pub wanted: Vec<GroupRecord>,
@@ -48,7 +48,8 @@ impl<'a> Verification<'a> {
     /// Selects the groups to verify.
     ///
     /// A restore can replace a group with a new one, and the series of such groups is a *lineage*. A request that lists a group always
-    /// gets the newest group of that lineage. The earlier groups must pass the same filter as in a request for all groups.
+    /// gets the newest group of that lineage. An earlier group of the lineage is included only if a request for all groups would include
+    /// it.
     pub async fn prepare(source: &'a Source, request: Request) -> Result<Self, Error> {
         let (began, mut wanted) = (Time::now(), Vec::new());
         let ids_in_bucket = source.work(|tenants| tenants.archive.groups()).await?;

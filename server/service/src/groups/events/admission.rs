@@ -1,8 +1,8 @@
 //! Withholds a new replica's events until its group has accepted ("admitted") it as a member.
 //!
 //! The `EventHub` streams the node's events to clients, such as a controller (a program that manages the nodes). A bootstrapped
-//! replica cannot tell whether its group is new or its own disk was wiped. Its first events therefore wait until a leader has
-//! admitted it. Without that wait:
+//! replica cannot tell whether its group is new or its own disk was wiped. Its first events are therefore withheld until a leader has
+//! admitted the replica. Without that wait:
 //! 1. a controller bootstraps a wiped node, which the group does not count as a member;
 //! 2. the controller sees the event `member_ready`, and stops the next node;
 //! 3. the group has no quorum.
@@ -61,8 +61,8 @@ impl EventHub {
         }
     }
 
-    /// Handles a replica that the group has admitted. The proof is that the replica leads, has received a read index, or has
-    /// applied the entry that records its incarnation.
+    /// Handles a replica that the group has admitted. A replica counts as admitted once it leads, has received a read index, or has applied
+    /// the entry that records its incarnation.
     pub(super) fn on_admitted(&self, node_state: &mut NodeState, group: GroupId, now: SystemTime) {
         self.publish_withheld(node_state, group, now);
         node_state.unadmitted.remove(&group);
@@ -97,8 +97,8 @@ impl EventHub {
             .count()
     }
 
-    /// Publishes an event about a replica's members or leader. A withheld replica's state is published later, by
-    /// [`Self::publish_withheld`].
+    /// Publishes an event about a replica's members or leader. While the replica's events are withheld, the call does nothing, and
+    /// [`Self::publish_withheld`] reports the members and the leader later.
     pub(super) fn publish_unless_withheld(
         &self,
         node_state: &NodeState,

@@ -1,6 +1,7 @@
 //! A ring buffer of the node's recent events for any number of *watchers*, the clients of the gRPC call `Node.Watch`.
 //!
-//! The publisher is usually a *shard*, one of the threads that run the Raft groups. Its cost does not grow with the number of watchers.
+//! The publisher is usually a *shard*, one of the threads that run the Raft groups. The cost of publishing does not grow with the number of
+//! watchers.
 //!
 //! ```text
 //! shard ─ publish ─▶ ring ◀─ takes new events ─ watcher ◀─ wakes in batches ─ Feed::wake_watchers
@@ -25,7 +26,7 @@ use tokio_stream::Stream;
 pub const RING_EVENTS: usize = 16 << 10;
 /// The batch size: the number of watchers that are woken together.
 pub const LOT: usize = 5;
-/// The time between two batches. With [`LOT`], it bounds the wake-ups at 250 per second, because they take processor time from
+/// The time between two batches. Together with [`LOT`], it limits the wake-ups to 250 per second, because wake-ups take processor time from
 /// requests. With 1,000 watchers, an event can therefore be four seconds late.
 pub const PAUSE: Duration = Duration::from_millis(20);
 /// The maximum number of events that a watcher takes at once, so that it holds the ring's lock only briefly.
@@ -190,8 +191,8 @@ impl Stream for Watcher {
                 this.slot = Some(ring.wait());
                 continue;
             }
-            let skipped =
-                usize::try_from(this.next - oldest_in_ring).expect("it is within the ring");
+            let skipped = usize::try_from(this.next - oldest_in_ring)
+                .expect("an offset in the ring fits usize");
             let events = ring.events.range(skipped..).take(MAX_FETCHED_EVENTS);
             this.fetched = events.cloned().collect::<Vec<_>>().into_iter();
             this.next += this.fetched.len() as u64;

@@ -25,15 +25,15 @@ impl EventHub {
         )
     }
 
-    /// Whether this node has left a group that continues on other nodes, and has not joined it again.
+    /// Whether the group exists only on other nodes: this node has left it while other members remained, and has not joined it again.
     pub fn is_elsewhere(&self, group: GroupId) -> bool {
         let node_state = self.node_state.lock();
         node_state.left.contains_key(&group) && !node_state.groups.contains_key(&group)
     }
 
-    /// Whether this node has left the group at some time, while the group continued on other nodes. Only the latest departure counts.
+    /// Whether this node has left the group, and other members remained at its most recent departure.
     ///
-    /// Unlike with [`Self::is_elsewhere`], the result stays true after the node has joined again.
+    /// The result stays true after the node has joined again, whereas [`Self::is_elsewhere`] becomes false.
     pub(crate) fn has_left(&self, group: GroupId) -> bool {
         self.node_state.lock().left.contains_key(&group)
     }
@@ -143,7 +143,7 @@ impl EventHub {
     }
 
     /// Returns the other members that store a group's data, the leader first.
-    /// For a group that this node has left, they are the last known ones.
+    /// For a group that this node has left, the result comes from the last known membership.
     pub(crate) fn other_data_members(&self, group: GroupId) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let local_replica = node_state.groups.get(&group);
@@ -158,7 +158,7 @@ impl EventHub {
 
     /// Returns the nodes that store the data of the groups that this node cannot serve itself.
     ///
-    /// Those are the groups that it has left, and those whose local replica has no state or is still catching up.
+    /// Those are the groups that this node has left, and those whose local replica has no state or is still catching up.
     pub(crate) fn data_members_of_unserved_groups(&self) -> Vec<(NodeId, PeerAddress)> {
         let node_state = self.node_state.lock();
         let groups = node_state.groups.values();
@@ -185,7 +185,8 @@ impl EventHub {
         !group.is_ready() || own.is_some_and(|own| own.role == MemberRole::Witness)
     }
 
-    /// Returns the other nodes that store data in these memberships. If a node has several addresses, the last one is used.
+    /// Returns the other nodes that store data in these memberships. If the memberships give a node different addresses, the last one is
+    /// used.
     fn other_nodes_with_data<'a>(
         &self,
         memberships: impl Iterator<Item = &'a Arc<Membership>>,
@@ -201,7 +202,10 @@ impl EventHub {
             .collect()
     }
 
-    /// Returns the members that a witness's clients should ask instead. Returns `None` unless the local replica is a witness.
+    /// Returns the group's data members if the local replica is a witness, so that clients can be redirected to them.
+    ///
+    /// The result is `None` in all other cases. In particular, this method ignores the groups that this node has left: see
+    /// [`Self::is_elsewhere`] for those.
     pub fn data_elsewhere(&self, group: GroupId) -> Option<DataMembers> {
         let node_state = self.node_state.lock();
         let group = node_state.groups.get(&group)?;

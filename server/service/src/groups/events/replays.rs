@@ -17,8 +17,8 @@
 //! 3. the replica accepts a watch without credentials;
 //! 4. that watch receives all later writes.
 //!
-//! Reaching the replica's own commit index is not enough to end the replay, because that index is not stored with every write
-//! (Raft thesis §3.8).
+//! The replay does not end at the replica's own commit index. That index is not stored with every write, so it may be outdated after a
+//! restart (Raft thesis §3.8).
 
 use std::time::SystemTime;
 
@@ -98,7 +98,7 @@ impl EventHub {
             withdrawn: node_state.withdrawn.clone(),
             // These replicas are new, and no leader has confirmed ("admitted") them as members yet.
             unadmitted: node_state.unadmitted.clone(),
-            // The last two fields are true if they hold for at least one replica.
+            // Whether at least one replica is admitted, and whether at least one knows a leader.
             has_admitted: node_state.groups.len() > node_state.unadmitted.len(),
             knows_leader: node_state
                 .groups
