@@ -72,7 +72,7 @@ pub struct Claim {
 impl Claim {
     /// Resets `complete_millis` to 0 (unknown) if it is later than `now`. Such a time comes from a clock that was ahead, and would win over
     /// the correct times of later claims. `ORDER_TOLERANCE` allows for the small difference between two correct clocks.
-    pub fn retract_after(&mut self, now: Time) {
+    pub fn clear_future_time(&mut self, now: Time) {
         if Time(self.complete_millis).minus(ORDER_TOLERANCE) > now {
             self.complete_millis = 0;
         }
@@ -181,7 +181,7 @@ impl Archive {
             heartbeat.millis = cap_by_bucket_time(writer_time, object.stored).0;
             let clock_ahead_millis = writer_time.0 - heartbeat.millis;
             for mut claim in heartbeat.claims.drain(..) {
-                claim.retract_after(writer_time);
+                claim.clear_future_time(writer_time);
                 claim.complete_millis = claim.complete_millis.saturating_sub(clock_ahead_millis);
                 all.note(claim);
             }

@@ -51,8 +51,8 @@ impl Shipper {
         let mut next_heartbeat = self.next_heartbeat.lock();
         if let Some(earlier) = next_heartbeat.claims.get_mut(&claim.group) {
             // `note` keeps the later of the two claims. If the clock was set back, the earlier claim's time lies in the future and
-            // would win. `retract_after` clears such a time.
-            earlier.retract_after(Time::now());
+            // would win. `clear_future_time` clears such a time.
+            earlier.clear_future_time(Time::now());
         }
         next_heartbeat.note(claim);
     }
@@ -85,7 +85,7 @@ impl Shipper {
         };
         // Claim times that lie in the future are cleared, and the claims of groups that are no longer backed up are dropped.
         self.next_heartbeat.lock().claims.retain(|group, claim| {
-            claim.retract_after(Time::now());
+            claim.clear_future_time(Time::now());
             is_group_backed_up(*group)
         });
         let claims: Vec<Claim> = self
