@@ -1,7 +1,8 @@
 //! A conformance test for an application's implementation of [`StateMachine`]. It calls the machine directly, without a cluster.
 //!
 //! One machine holds the states of many Raft groups. The test first records the expected outputs and states by applying one entry at
-//! a time. It then compares them with the results of other batches (in this file), of `snapshots`, of `restarts`, and of `threads`.
+//! a time. The same results must then appear with larger batches (this file), after restoring a snapshot (`snapshots`), after a restart
+//! (`restarts`), and with concurrent calls (`threads`).
 
 mod buffer;
 mod log;
@@ -28,17 +29,17 @@ const OTHER: GroupId = GroupId(2);
 ///
 /// - `open` opens the machine in a directory, which may hold the files of an earlier instance.
 /// - `inspect` returns the state of a group as its clients can see it.
-/// - `commands` are applied to each group in the given order. They must all have an output. The check adds a no-op, a configuration
-///   change and an empty command. It also repeats the commands while several threads call the machine.
+/// - `commands` are applied to each group in the given order. Each must result in an output, not in an error. The check adds a no-op, a
+///   configuration change and an empty command. It also repeats the commands while several threads call the machine.
 ///
-/// These rules are beyond the check:
+/// The check does not cover the following:
 ///
 /// - A missing `fsync`, or a crash in the middle of a call. A restart only drops the machine without a flush, and opens it again.
 /// - The rules after a [`GroupError`](crate::machine::GroupError) or a panic, which the check cannot provoke.
 /// - The speed that [`StateMachine::applies_inline`] promises.
-/// - The rows of a [`SessionStore`](crate::SessionStore), because the check begins no session. A snapshot must contain those rows.
+/// - The rule that a snapshot contains the rows of a [`SessionStore`](crate::SessionStore). The check begins no client session.
 ///
-/// A race between threads shows only if the calls happen to overlap, so one run does not exclude it.
+/// A race between threads shows only if the calls happen to overlap, so a passing run does not prove that there is none.
 ///
 /// ```
 /// # use multiraft::{InMemory, State};
@@ -108,7 +109,7 @@ struct Check<'a, M, V> {
     entries: Vec<Entry>,
 }
 
-/// A machine with its directory. The machine is dropped first.
+/// A machine with its temporary directory. The field order drops the machine before the directory is deleted.
 struct Opened<M> {
     machine: M,
     dir: TempDir,

@@ -35,9 +35,9 @@ const TICK: Duration = Duration::from_millis(100);
 const TURNS: u32 = 4;
 /// Ticks between two calls of [`StateMachine::on_time`], in which a leader's state machine may propose commands of its own.
 const ON_TIME_TICKS: u32 = 5;
-/// Ticks between two empty commands, which a state machine must accept.
+/// Ticks between two proposals of an empty command. A state machine must not fail on such a command.
 const EMPTY_COMMAND_TICKS: u32 = 50;
-/// Ticks before the first fault, for the first elections.
+/// Ticks without faults at the start, in which the groups can elect their first leaders.
 const WARM_UP_TICKS: u32 = 40;
 /// Ticks in which all replicas must catch up after the last fault.
 const RECOVERY_TICKS: u32 = 3_000;
@@ -102,7 +102,7 @@ pub(super) struct Cluster<'a, M: StateMachine, V> {
     /// The two simulated disks of each node: one for the log, and one for snapshots.
     disks: BTreeMap<NodeId, Disks>,
     running: BTreeMap<NodeId, RunningNode<M>>,
-    /// The stopped nodes, and the ticks at which they start.
+    /// The nodes that are down, each with the tick at which it will start.
     start_ticks: BTreeMap<NodeId, u32>,
     /// Messages in flight, and the ticks at which they arrive.
     network: Vec<(u32, Envelope)>,
@@ -149,7 +149,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.crash_all_and_check_recovery()
     }
 
-    /// Crashes all nodes. Each replica must then apply all committed entries, and the first entry of a new leader.
+    /// Crashes all nodes. Each replica must then apply all committed entries, and at least one new entry, such as a new leader's no-op.
     fn crash_all_and_check_recovery(&mut self) -> Result<(), Violation> {
         let committed = self.oracle.committed();
         // Heal the partition, and restart each node at once.
@@ -192,7 +192,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         }
     }
 
-    /// Submits up to two client commands, and periodically an empty command and the commands of [`StateMachine::on_time`].
+    /// Submits up to two client commands. Some ticks add an empty command, or the commands that [`StateMachine::on_time`] returns.
     fn propose(&mut self) {
         for _ in 0..self.fault_rng.random_range(0..=2) {
             let Replica { node, group } = self.random_replica();
@@ -252,7 +252,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         self.trace(node, "crashes");
         self.report.crashes += 1;
         let [log, snapshots] = &self.disks[&node];
-        // The power fails after up to two more disk operations. `turn_writer` tries one last log write, and the node is then dropped.
+        // The log's disk fails after up to two more operations, which may interrupt the last write that `turn_writer` attempts.
         log.fail_from(log.operations() + self.rng.random_range(0..3));
         drop(running.process.turn_writer());
         drop(running);
@@ -426,7 +426,7 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Clust
         let round = process.applier.run(std::mem::take(tasks));
         let round = round.map_err(to_violation(Rule::NoFailure, node))?;
         self.oracle.check_calls(node, &process.machine)?;
-        // The recorder replaces each output by the applied entry, which shows the command to which a result belongs.
+        // The recorder returns the applied entry in place of the output. That entry's payload must be the client's own command.
         for ((group, command), result) in round.completions {
             let Ok(entry) = result else { continue };
             if entry.payload != command {

@@ -193,8 +193,8 @@ impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Oracl
         Ok(())
     }
 
-    /// Checks that a replica's state and applied index match the reference. A wrong state violates `rule`. `cause` names the call
-    /// that changed the state.
+    /// Checks that a replica's state and applied index match the reference. A wrong state violates `rule`. `cause` names the call or
+    /// the node start that produced the state.
     fn check_state(
         &self,
         replica: Replica,

@@ -23,7 +23,7 @@ pub(super) type Disks = [Arc<SimDisk>; 2];
 
 /// A simulated process. `P` identifies the client of a proposal, and `R` that of a read.
 ///
-/// The type is public because the control plane's simulator uses it too.
+/// The type is public because the simulator of the control plane, in another crate, uses it too.
 #[doc(hidden)]
 pub struct Process<M: StateMachine, P, R> {
     /// The inputs for the shard's next turn (loop iteration).
@@ -33,7 +33,7 @@ pub struct Process<M: StateMachine, P, R> {
     pub machine: Arc<M>,
     /// The snapshot files.
     pub store: Arc<SnapshotDir>,
-    /// The groups that the node had left before this start.
+    /// The groups of which the node had ceased to be a member before this start.
     pub left: BTreeSet<GroupId>,
     log: Arc<LogDb>,
     /// Writes the log's queued batches to the disk. In a real node, a thread runs it.
@@ -90,7 +90,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
 
     /// Runs one turn of the shard at the time `tick`. Queues the turn's write in the log, and performs its reads of the log.
     ///
-    /// Returns the other effects. The `InstallSnapshot` messages are moved to `send`, which then has all outgoing messages.
+    /// Returns the remaining effects. Their field `send` holds all outgoing messages, including those of `send_snapshots`.
     pub fn turn_shard(&mut self, tick: u64) -> Result<TurnEffects<P, R>, LogError> {
         // A `Moment` counts thousandths of a tick. One is added, because zero means that no clock was read.
         let time = ShardInput::Time(Moment(1 + 1000 * tick));

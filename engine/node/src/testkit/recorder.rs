@@ -16,7 +16,7 @@ pub(super) enum Call<O> {
     Flush,
 }
 
-/// A state machine that forwards each call to `machine`, and records it.
+/// A state machine that delegates to `machine`, and records the calls of `apply`, `flush`, `restore` and `remove`.
 pub(super) struct Recorder<M: StateMachine> {
     pub machine: M,
     calls: Mutex<Vec<Call<M::Output>>>,

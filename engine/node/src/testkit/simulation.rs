@@ -107,7 +107,7 @@ pub(super) type Violation = (Rule, String);
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub struct Failure {
-    /// The settings that repeat the run.
+    /// The settings that reproduce the run.
     pub simulation: Simulation,
     /// The violated rule.
     pub rule: Rule,
@@ -149,8 +149,9 @@ impl Debug for Failure {
 ///
 /// - It cannot detect a missing `fsync` in your state machine. The directory that `open` gets is on the real disk, and a simulated
 ///   crash only drops the state machine without a flush.
-/// - A seed does not repeat a run exactly if the state machine has threads or clocks of its own.
-/// - Memberships do not change, and no calls overlap. [`check_state_machine`](super::check_state_machine) covers both.
+/// - A seed does not reproduce a run exactly if the state machine has threads or clocks of its own.
+/// - The members of a group never change, and calls of the state machine never overlap.
+///   [`check_state_machine`](super::check_state_machine) tests a configuration change and overlapping calls.
 ///
 /// ```
 /// # use multiraft::{InMemory, State};

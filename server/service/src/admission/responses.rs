@@ -4,9 +4,9 @@
 //! therefore exhaust the memory that all groups need. To prevent this, each response reserves its size in a budget:
 //!
 //! - All responses start in the *main budget*. One group may reserve at most three quarters of it, which is the group's *share*.
-//! - A *large read* is one that exceeds a whole share. It moves to the *budget for large reads*, which grows with the node's memory.
-//!   Smaller responses never use that budget, so their memory stays small on any machine.
-//! - The response to a write uses a *fallback budget* if the main budget is used up, because a client cannot request it again.
+//! - A *large read* is a read whose response exceeds a whole share. Its reservation *moves* to the *budget for large reads*, whose size
+//!   depends on the node's memory. Smaller responses never use that budget, so their memory stays small on any machine.
+//! - The response to a write uses a *fallback budget* if the main budget is used up, because a client cannot request that response again.
 //!
 //! The size of a read's response is not known in advance, so a read reserves its memory gradually:
 //! 1. `begin_read` returns a `PartialResponse` with an empty reservation.
@@ -30,12 +30,12 @@ use super::concurrency::ConcurrencyLimit;
 use super::progress::{PIECE_BYTES, Progress, ProgressTimes, STUCK_TIME};
 use crate::error::BackendError;
 
-/// Responses are counted in whole units of this size. A smaller response is not counted, because any open call uses about as much.
+/// The step in which a reservation grows. A smaller response reserves nothing, because any open call uses about as much memory.
 const UNIT_BYTES: usize = 4 << 10;
 /// The amount that a group may always reserve, whatever other groups have reserved.
 const FLOOR_BYTES: usize = 64 << 10;
-/// A write whose response may contain values starts only if this much is available. The amount exceeds any single value under
-/// the default `--max-request-bytes`.
+/// A write whose response may contain values starts only if this much is available in the fallback budget. The amount exceeds the
+/// largest value that the default `--max-request-bytes` allows.
 const WRITE_RESPONSE_BYTES: usize = 2 << 20;
 /// A response above this size is assumed to have many keys. Such a *multi-key response* has a lower priority than a single-key read.
 const MAX_SINGLE_KEY_BYTES: usize = WRITE_RESPONSE_BYTES;
@@ -45,6 +45,14 @@ const QUEUE_TIME_SLICE: Duration = Duration::from_millis(100);
 const POLL_PERIOD: Duration = Duration::from_millis(5);
 
 /// The node's memory budget for unread responses, divided among groups.
+///
+/// | Method | Reserves memory for | If the main budget is exhausted |
+/// |---|---|---|
+/// | [`Self::hold`], [`Self::reply`] | A response of known size | Fails |
+/// | [`Self::begin`] | A response that is still growing | [`PartialResponse::add`] fails |
+/// | [`Self::reply_to_write`] | The response to a completed write | Uses the fallback budget |
+/// | [`Self::room_for`] | Stream data that does not exist yet, such as encoded watch events | Fails |
+/// | [`Self::count`] | Bytes that are already in memory | Exceeds the budget |
 #[derive(Debug, Clone)]
 pub struct ResponseBudget {
     /// The main budget, which all responses use first.
@@ -53,8 +61,8 @@ pub struct ResponseBudget {
     write_fallback: Arc<Budget<GroupId>>,
     /// The budget for reads that exceed a group's share of `main_budget`.
     large_budget: Arc<Budget<GroupId>>,
-    /// The size of the *deposit*: a fixed amount that each read in `large_budget` also reserves in `main_budget`. The deposit is needed
-    /// on a node that has too little memory to fill both budgets at once.
+    /// The size of the *deposit*: a fixed amount that each read in `large_budget` also reserves in `main_budget`. The deposit keeps
+    /// both budgets from filling at once. It is 0 on a node that has enough memory for both.
     deposit_bytes: Arc<AtomicUsize>,
     /// The queues of reads that wait for memory. A read first passes its group's queue (key `Some(group)`), and then the node's queue
     /// (key `None`). The node's queue thus has at most one read of each group, and serves the groups in turn.
@@ -63,7 +71,8 @@ pub struct ResponseBudget {
     progress_times: ProgressTimes,
 }
 
-/// The memory reservation of a response. It travels in the response's extensions, and then with its bytes until they are sent.
+/// The memory reservation of a response. It is stored in the reply's extensions, and later attached to the encoded bytes until they
+/// are sent.
 #[derive(Debug, Clone)]
 pub struct ResponseReservation(Arc<ReservedMemory>);
 
@@ -98,7 +107,8 @@ pub struct PartialResponse {
     bytes: usize,
     /// The largest size that the current budget allows.
     current_max_bytes: usize,
-    /// The terms of a move to the budget for large reads. `None` if the response may not move, or has already moved.
+    /// The reservation and the limits that apply if the response moves to the budget for large reads. `None` if the response may not
+    /// move, or has already moved.
     possible_move: Option<MoveToLarge>,
     /// The deposit in the main budget. `None` until the response has moved to the budget for large reads.
     deposit: Option<Reservation<GroupId>>,
@@ -110,6 +120,7 @@ struct MoveToLarge {
     reservation: Reservation<GroupId>,
     /// The largest size that the response may reach after the move.
     max_bytes: usize,
+    /// The amount that stays reserved in the main budget after the move.
     deposit_bytes: usize,
 }
 
@@ -132,7 +143,7 @@ impl ResponseBudget {
         self.write_fallback.resize(bytes / 4);
     }
 
-    /// Sizes the budget for large reads so that one read of `bytes` fits.
+    /// Sizes the budget for large reads so that one read of `bytes` fits, and sets the size of the deposit.
     pub(super) fn resize_large(&self, bytes: usize, deposit_bytes: usize) {
         self.deposit_bytes.store(deposit_bytes, Ordering::Relaxed);
         // One group may reserve only three quarters of a budget, so the budget must be a third larger than the read.
@@ -214,7 +225,8 @@ impl ResponseBudget {
         }
     }
 
-    /// Reserves memory for a response of `bytes`. Returns `Ok(None)` for a response that is too small to be counted.
+    /// Reserves `bytes` in the main budget for a response, or fails without waiting. Returns `Ok(None)` if the response is too small to
+    /// need a reservation.
     pub fn hold(
         &self,
         group: GroupId,
@@ -228,7 +240,7 @@ impl ResponseBudget {
         }
     }
 
-    /// Wraps `response` in a reply that counts against its group until the client has read it.
+    /// Reserves memory for `response` as [`Self::hold`] does. The returned reply keeps the reservation until the client has read it.
     pub fn reply<T: Message>(&self, group: GroupId, response: T) -> Result<Reply<T>, Status> {
         let reservation = self.hold(group, response.encoded_len())?;
         Ok(counted(response, reservation))
@@ -239,8 +251,9 @@ impl ResponseBudget {
         self.main_budget.max_per_holder()
     }
 
-    /// Fails if the fallback budget has no room for a write's response that contains values, such as those for `prev_kv`. The check
-    /// runs before the write, because a client cannot request that response again.
+    /// Checks that the fallback budget (the "reserve") has room for a write's response that contains values, as with `prev_kv`.
+    ///
+    /// The check reserves nothing. It must run before the write, because a client cannot request that response again.
     pub fn check_reserve(&self, group: GroupId) -> Result<(), BackendError> {
         self.write_fallback
             .can_take(group, WRITE_RESPONSE_BYTES)
@@ -249,7 +262,7 @@ impl ResponseBudget {
     }
 
     /// Like [`Self::reply`], for a write that has taken effect. Uses the fallback budget if the main budget is
-    /// exhausted, and returns `None` if that fails.
+    /// exhausted. Returns `None` if neither budget has room.
     pub fn reply_to_write<T: Message>(&self, group: GroupId, response: T) -> Option<Reply<T>> {
         let bytes = response.encoded_len();
         let reservation = match self.hold(group, bytes) {
@@ -263,10 +276,10 @@ impl ResponseBudget {
         Some(counted(response, reservation))
     }
 
-    /// Reserves memory ("room") for watch events. Returns `None` if the budget has too little left.
+    /// Reserves memory in the main budget for the data of a stream, such as watch events. Returns `None` if too little is left.
     ///
-    /// - At most a quarter of a group's share is reserved, even for more `bytes`. A client cannot request events in smaller pages, so
-    ///   oversized events must still fit.
+    /// - The reservation is capped at a quarter of a group's share, even if `bytes` is larger. A client cannot request events in smaller
+    ///   pages, so oversized events must still get a reservation.
     /// - A reservation of 32 KiB or more must leave 1/64 of the share free, so that watchers that do not read cannot starve the others.
     pub fn room_for(&self, group: GroupId, bytes: usize) -> Option<Reservation<GroupId>> {
         let bytes = bytes.min(self.most() / 4);
@@ -276,7 +289,8 @@ impl ResponseBudget {
         self.main_budget.take(group, bytes)
     }
 
-    /// Returns `bytes` with a reservation attached, which lasts until they are dropped. The reservation may exceed the budget.
+    /// Charges `bytes` to the group until the returned `Bytes` and all its clones and slices are dropped. The charge may exceed the main
+    /// budget, because the memory is already in use.
     pub fn count(&self, group: GroupId, bytes: Bytes) -> Bytes {
         let reservation = self.main_budget.force_take(group, bytes.len());
         attach_guard(bytes, reservation)
@@ -312,8 +326,8 @@ impl PartialResponse {
         self.reservation.grow_leaving(bytes, headroom)
     }
 
-    /// Moves the response to the budget for large reads. Reserves both its size there and the deposit, or neither. Returns whether
-    /// the response has moved.
+    /// Moves the response to the budget for large reads, and returns whether it has moved. The move needs two reservations: `bytes` in
+    /// that budget, and the deposit in the main budget. If either fails, nothing changes.
     fn move_to_large(&mut self, bytes: usize) -> bool {
         let fits = |large: &mut MoveToLarge| {
             let has_both =
@@ -335,6 +349,8 @@ impl PartialResponse {
     /// Returns the size that a retry should reserve after [`Self::add`] has failed, or `None` if the response exceeds every budget.
     pub(crate) fn retry_bytes(&self) -> Option<usize> {
         // The final size is not known yet, so the retry adds a margin: an eighth of the size so far, plus the current reservation.
+        // That reservation is usually close to the size so far, so each retry reserves about twice as much as the attempt before it.
+        // A retry repeats the whole read, and the doubling keeps the number of retries logarithmic in the final size.
         let with_margin = self.bytes + self.bytes / 8 + self.reservation.amount();
         // While the response fits its current budget, that budget caps the result. The margin alone thus never makes a read large.
         let max_bytes = [self.current_max_bytes, self.overall_max_bytes()]
@@ -368,7 +384,7 @@ impl PartialResponse {
     }
 }
 
-/// Wraps `response` in a reply that carries its memory reservation.
+/// Wraps `response` in a reply that owns `reservation`, so that the memory stays reserved until the response is sent.
 pub fn counted<T>(response: T, reservation: Option<ResponseReservation>) -> Reply<T> {
     let mut reply = Reply::new(response);
     if let Some(reservation) = reservation {

@@ -3,7 +3,8 @@
 //! The help texts mention the cluster's *directory*. It is the Raft group that stores a record of each node and each group, and is
 //! unrelated to a node's data directory. A node with a record is *enrolled*. The directory's *planner* places the replicas.
 //!
-//! A *seat* is a machine's fixed number, under which each new disk gets a new node id. To *found* a cluster is to create its directory.
+//! A *seat* is a fixed number that identifies a machine. A machine with a new disk keeps its seat, but gets a new node id. To *found* a
+//! cluster is to create its directory.
 
 use std::time::Duration;
 
@@ -65,7 +66,8 @@ pub(super) struct ClusterArgs {
     pub memory_limit: Option<ByteSize>,
 }
 
-/// Refuses a limit in which no node can run, such as a number without its unit. The node would start, and refuse every call.
+/// Parses `--memory-limit`. Rejects a limit that is too small for any node, such as a number whose unit was forgotten. With such a limit,
+/// the node would start but refuse every call.
 fn parse_memory_limit(text: &str) -> Result<ByteSize, String> {
     const MINIMUM: ByteSize = ByteSize::mib(16);
     let size: ByteSize = text.parse().map_err(|_| "give a size, such as 4GiB")?;

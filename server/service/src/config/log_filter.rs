@@ -5,8 +5,10 @@ use tracing_subscriber::EnvFilter;
 
 use super::args::LoggingArgs;
 
-/// The default levels of the storage libraries. `lsm_tree::tree` would warn of a small cache each time that a group's tree opens.
-/// Its only other warning is a failed pruning of versions, which the store repeats and reports itself.
+/// The default levels of the storage libraries.
+///
+/// `lsm_tree::tree` logs only errors, because it would warn of a small cache whenever a group's LSM tree is opened. Its only other
+/// warning reports a failure to prune old versions. The store retries that pruning, and reports the failure itself.
 const STORAGE_LEVELS: &str = "fjall=warn,lsm_tree=warn,lsm_tree::tree=error";
 
 impl LoggingArgs {
@@ -81,7 +83,7 @@ fn directives(text: &str) -> Result<String, String> {
         .map(str::trim)
         .filter(|word| !word.is_empty())
     {
-        // A word is a level, a span filter, a target, or `target=level`. It is effective if it can match a message.
+        // A word is a level, a span filter, a target, or `target=level`. A word is effective unless it names an unknown target.
         let (directive, is_effective) = match (level(word), word.split_once('=')) {
             (Some(level), _) => (level.to_string(), true),
             _ if word.contains('[') => (word.to_owned(), true), // a filter on spans

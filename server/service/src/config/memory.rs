@@ -15,8 +15,8 @@
 //!
 //! The *unused memory* is the system limit, less `BASE_BYTES` and the indexes.
 //!
-//! The buffer for responses is their *main budget*, of which one response may take three quarters. A larger response uses a second
-//! budget, `large_response`.
+//! The response buffer is also called the *main budget*. One response may take at most three quarters of it. A *large response* is a
+//! read's response that exceeds this limit. It needs a separate budget, which [`MemoryShares::large_response`] sizes.
 
 use super::{ClientLimits, NodeSettings};
 
@@ -34,7 +34,7 @@ const DEFAULT_BUFFER_BYTES: u64 = 256 << 20;
 /// The largest message that gRPC libraries accept.
 const MAX_RESPONSE_BYTES: u64 = (2 << 30) - 1;
 
-/// The flags whose defaults follow the memory limit.
+/// The flags whose defaults depend on the available memory.
 pub(super) const BUDGET_FLAGS: [&str; 4] =
     ["queue-size", "request-memory", "answer-memory", "max-calls"];
 
@@ -45,15 +45,15 @@ pub(crate) struct MemoryShares {
     pub machine: u64,
     /// The cache of Raft log entries.
     pub entry_cache: usize,
-    /// Committed entries that wait to be applied.
+    /// The budget for committed entries that wait to be applied.
     pub applying: usize,
-    /// Writes that await their result (`--queue-size`).
+    /// The budget for writes that await their result (`--queue-size`).
     pub proposals: usize,
-    /// The limits for clients, including the main budgets for requests and responses.
+    /// The limits for clients, including the sizes of the request buffer and the response buffer.
     pub clients: ClientLimits,
-    /// The size limit for one response that exceeds the main budget.
+    /// The size limit for a large response. It is 0 if large responses have no budget.
     pub large_response: usize,
-    /// The part of the main budget that stays blocked while a large response exists. It is 0 if the memory suffices for both budgets.
+    /// The amount that each large response also reserves in the main budget. It is 0 if the memory suffices to fill both budgets.
     pub large_deposit: usize,
 }
 
@@ -83,8 +83,8 @@ impl MemoryShares {
             None => unused / 3,
         };
         let is_given = |flag| settings.given_budgets.contains(&flag);
-        // A buffer gets `share`, within its bounds, if it still has the default size and its flag was not set. Otherwise it keeps the
-        // `configured` size.
+        // A buffer keeps its `configured` size if its flag was set, or if that size is not the default. Otherwise the buffer gets
+        // `share`, clamped between `MIN_BUFFER_BYTES` and `DEFAULT_BUFFER_BYTES`.
         let buffer_size = |flag, configured: u64, share: u64| match configured {
             DEFAULT_BUFFER_BYTES if !is_given(flag) => {
                 to_usize(share.clamp(MIN_BUFFER_BYTES, configured))
@@ -97,17 +97,22 @@ impl MemoryShares {
         } else {
             limits.calls
         };
-        // The part of the total that no other budget takes. For example, the budgets leave 252 MiB of a total of 2 GiB. They leave more
-        // than this estimate of a larger total.
+        // `unassigned` estimates the part of the total that no other budget takes. The formula is exact for `--memory 2GiB`, where
+        // 252 MiB remain after these budgets, in MiB:
+        // - 1024 for the state machine, 4 for `entry_cache`, 64 for `applying`, and 128 for proposals.
+        // - 2 * 128 for requests, which have one budget divided among client addresses and one divided among groups.
+        // - 256 for responses, and another 64 for the fallback budget of responses to writes.
+        // A larger `--memory` leaves more than the estimate, because most of these budgets have an upper bound.
         let unassigned = total / 8 - (4 << 20);
-        // The unassigned memory helps only if it exceeds the 192 MiB that one response may take of a main budget of the default size.
+        // A main budget of the default size already holds a response of 192 MiB. A separate budget for large responses is useful only
+        // if it holds more.
         let can_use_unassigned = limits.answer_bytes as u64 == DEFAULT_BUFFER_BYTES
             && unassigned > DEFAULT_BUFFER_BYTES * 3 / 4;
         let answer_bytes = buffer_size("answer-memory", limits.answer_bytes as u64, response_share);
         // The budget for a large response has three cases:
         // 1. The main budget was reduced to fit the system limit. One large response may still take up to 192 MiB, as far as the memory
-        //    allows. That response also blocks half of the main budget, because the memory does not suffice for both.
-        // 2. The total is large enough for `can_use_unassigned`. A large response gets the unassigned memory.
+        //    allows. That response also reserves half of the main budget, because the memory does not suffice to fill both budgets.
+        // 2. `can_use_unassigned` is true. A large response gets the unassigned memory.
         // 3. In all other cases there is no such budget.
         let is_main_budget_reduced =
             settings.memory.is_none() && answer_bytes < limits.answer_bytes;
@@ -116,7 +121,7 @@ impl MemoryShares {
             // `index_bytes` is subtracted a second time: a range read over many small keys needs working memory in proportion to the
             // size of their index.
             let free_for_range = unused.saturating_sub(index_bytes);
-            // The response may take two fifths of the remaining memory, which doubles to four fifths while it is encoded.
+            // The response may take two fifths of `free_for_range`, because encoding it temporarily doubles its memory.
             (
                 to_usize(default_limit.min(free_for_range / 5 * 2)),
                 answer_bytes / 2,

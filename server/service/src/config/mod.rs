@@ -119,7 +119,7 @@ pub struct Config {
     pub client_cert_auth: bool,
     /// The budgets that all clients share.
     pub limits: ClientLimits,
-    /// The latency from which a request's trace is kept. Zero disables tracing.
+    /// The minimum latency of a request whose trace is kept. Zero disables tracing.
     pub slow_request: Duration,
     /// The URL of an OpenTelemetry collector for the traces of slow requests.
     pub otlp_endpoint: Option<String>,
@@ -203,7 +203,7 @@ pub enum ConfigError {
     UnknownField { path: PathBuf, field: String },
     #[error("{}: field `{field}`: write text, a number, true or false, or a list of these", path.display())]
     Nested { path: PathBuf, field: String },
-    /// The flags are invalid. The text is the parser's message.
+    /// The flags are invalid. The text comes from clap, or from a later check of the flags.
     #[error("{0}")]
     Flags(String),
     /// The file has a field twice, such as `dataDir` and `data_dir`.
@@ -473,7 +473,7 @@ impl Config {
             ("raft", self.raft_port, &self.raft_advertise),
             ("api", self.api_port, &self.api_advertise),
         ] {
-            // Port 0 selects another port at each start, so an advertised address must then have its own port.
+            // Port 0 selects another port at each start, so an advertised address must then state its port explicitly.
             if number == 0 && matches!(advertised, Some((_, None))) {
                 return Err(ConfigError::NoAdvertisedPort { port });
             }
@@ -509,7 +509,7 @@ impl Config {
         }
     }
 
-    /// Returns the options for opening the log in this directory.
+    /// Returns the options for opening the log in `dir`.
     pub fn log_options(&self, dir: PathBuf) -> Options {
         let identity = multiraft_logdb::Identity {
             cluster_id: self.cluster_id,

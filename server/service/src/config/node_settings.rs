@@ -17,7 +17,7 @@ const MESSAGE_MARGIN_BYTES: usize = 512 << 10;
 /// All settings of a node at its start. A reload of the configuration updates the running components, and leaves this value unchanged.
 #[derive(Debug)]
 pub(crate) struct NodeSettings {
-    /// The settings for ports, files, roles, quotas and Raft. The field `node` is set from `identity` at startup.
+    /// The settings for ports, files, roles, quotas and Raft. At startup, `config.node` is set to the id that results from `identity`.
     pub config: Config,
     pub identity: Identity,
     /// The node's failure domain, or empty if none was given.
@@ -34,12 +34,12 @@ pub(crate) struct NodeSettings {
     pub mode: Mode,
     /// The group of a request that selects none. `None`: such a request is refused.
     pub default_group: Option<GroupRef>,
-    /// The number that this node adds to each group's own client port.
+    /// The number that this node adds to the port of each group that has a dedicated client port.
     pub group_port_offset: u16,
 
-    /// The memory budget, in bytes. `None`: half of the machine's or cgroup's memory.
+    /// The bytes for indexes, caches and buffers together (`--memory`). `None`: half of the machine's or cgroup's memory.
     pub memory: Option<u64>,
-    /// A memory limit that the operator has stated, in bytes.
+    /// A limit on the process's memory that the node cannot read from its cgroups (`--memory-limit`), in bytes.
     pub memory_limit: Option<u64>,
     /// The names of the memory flags that the operator has set explicitly, even to the default value.
     pub given_budgets: Vec<&'static str>,
@@ -60,7 +60,7 @@ pub(crate) enum Identity {
     /// The operator has chosen the id.
     Node(NodeId),
     /// The operator has given the machine a fixed number, its *seat* (`--seat`). The machine gets a new node id with each new disk.
-    /// The value is the node id that belongs to the first disk.
+    /// The value is the seat number, which is also the node id of the first disk.
     Seat(NodeId),
 }
 

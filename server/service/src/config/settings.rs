@@ -85,7 +85,8 @@ pub(super) fn with_all_flags(command: Command) -> Command {
 
 /// Returns a provisional `--node` flag if `--seat` is given, so that the settings have a node id.
 ///
-/// A seat is a machine's fixed number, under which each new disk gets a new node id. The node finds its real id when it starts.
+/// A *seat* is a fixed number that identifies a machine, whose node id changes with each new disk. The seat number stands in for the id
+/// until the node determines its real id at startup.
 fn provisional_node_flag(rows: &[Setting]) -> Result<Option<OsString>, ConfigError> {
     let value = |name| rows.iter().find(|row| row.name() == name)?.values.last();
     match (value("seat"), value("node")) {
@@ -124,7 +125,7 @@ impl FromArgMatches for Given {
 }
 
 impl Given {
-    /// Reads the file, and merges and validates all settings. An error names the first invalid one.
+    /// Reads the file, and merges and validates all settings. An error names the first invalid setting.
     pub fn load(&self) -> Result<Settings, ConfigError> {
         let command = with_all_flags(Command::new("multiraft serve").no_binary_name(true));
         let command = with_usual_spellings(command);
@@ -190,7 +191,7 @@ impl Given {
             config,
             tuning: Tuning {
                 backup: backup.settings()?,
-                // The memory budgets that the operator has set. The others follow the memory limit.
+                // The memory budgets that the operator has set. The others are derived from the available memory.
                 given_budgets: BUDGET_FLAGS.into_iter().filter(is_given).collect(),
                 ..Tuning::of(&args, cluster, &default_group)
             },

@@ -40,7 +40,7 @@ pub struct Tuning {
     /// Overrides [`Config::default_group`], which can hold only an id. `None` leaves that id in force, whereas
     /// `Some(DefaultGroup::None)` means that the node has no default group.
     pub default_group: Option<DefaultGroup>,
-    /// The number that this node adds to each group's own client port.
+    /// The number that this node adds to the port of each group that has a dedicated client port.
     pub group_port_offset: u16,
     /// The settings of a node that acts as one etcd member. `None` for an ordinary node.
     pub etcd: Option<EtcdMember>,
@@ -48,7 +48,7 @@ pub struct Tuning {
     pub zone: String,
     /// The Raft addresses of the nodes through which this node joins the cluster.
     pub join: Vec<PeerAddress>,
-    /// Whether [`Config::node`] is a seat: a machine's fixed number, under which each new disk gets a new node id.
+    /// Whether [`Config::node`] is a *seat*: a fixed number that identifies a machine, whose node id changes with each new disk.
     pub is_seat: bool,
     /// A host name that resolves to further nodes to join through.
     #[doc(hidden)]
@@ -87,7 +87,7 @@ impl DefaultGroup {
 
     /// Parses `--default-group` for `Config::default_group`, which can hold only an id.
     ///
-    /// A name or `none` gives the placeholder `NO_GROUP`. `Tuning::of` parses the flag a second time, and keeps those two kinds of value.
+    /// A name or `none` gives the placeholder `NO_GROUP`. `Tuning::of` parses the flag again to keep the name or `none`.
     pub(super) fn parse_id(text: &str) -> Result<u32, String> {
         match Self::parse_unless_id(text.trim())? {
             Some(_) => Ok(super::NO_GROUP.0),

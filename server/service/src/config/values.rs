@@ -39,7 +39,7 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
         seconds += number * factor;
         remaining = tail;
         if remaining.is_empty() {
-            return Ok(Duration::from_secs_f64(seconds.min(u32::MAX.into()))); // capped, so no clock overflows
+            return Ok(Duration::from_secs_f64(seconds.min(u32::MAX.into()))); // the cap keeps deadlines from overflowing
         }
     }
 }

@@ -10,7 +10,7 @@ pub(super) struct Buffer {
     parts: Vec<(String, Vec<u8>)>,
 }
 
-/// The number of bytes that a writer or a reader still passes before it fails.
+/// The number of bytes that a writer or a reader may still transfer before it fails.
 struct Allowance {
     bytes: usize,
     has_failed: bool,
@@ -22,7 +22,7 @@ impl Allowance {
         Self { bytes, has_failed }
     }
 
-    /// Returns how many of the `wanted` bytes may pass.
+    /// Deducts up to `wanted` bytes, and returns their number. Fails if bytes are wanted and none are left.
     fn take(&mut self, wanted: usize) -> io::Result<usize> {
         if wanted > 0 && self.bytes == 0 {
             self.has_failed = true;
@@ -35,12 +35,12 @@ impl Allowance {
 }
 
 impl Buffer {
-    /// Writes a view. Panics if that fails.
+    /// Serialises `view` into a new buffer. Panics if that fails.
     pub fn of(view: Box<dyn SnapshotView>) -> Self {
         Self::write(view, usize::MAX).expect("`write_to` succeeds")
     }
 
-    /// Writes a view to a writer that fails after `max_bytes`.
+    /// Serialises `view` into a new buffer, through a writer that fails after `max_bytes`.
     pub fn write(mut view: Box<dyn SnapshotView>, max_bytes: usize) -> io::Result<Self> {
         let mut writer = Writer {
             parts: vec![Default::default()],
@@ -51,7 +51,7 @@ impl Buffer {
         Ok(Self { parts })
     }
 
-    /// Returns the bytes of all parts together.
+    /// Returns the total size of all parts.
     pub fn bytes(&self) -> usize {
         self.parts.iter().map(|(_, content)| content.len()).sum()
     }

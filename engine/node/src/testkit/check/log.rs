@@ -1,4 +1,4 @@
-//! The entries of the checks, and the functions that apply them.
+//! The Raft log entries that the checks use, and the functions that apply them.
 
 use bytes::Bytes;
 use multiraft_engine::block::{Entry, EntryKind};
@@ -8,8 +8,8 @@ use multiraft_engine::types::{GroupId, Index, NodeId, Term};
 
 pub(super) const TERM: Term = Term(1);
 
-/// Returns a log with each kind of entry: the no-op with which a term starts, the commands, and after the first command a configuration
-/// change and an empty command.
+/// Returns a log with each kind of entry, in this order: a new leader's no-op, the first command, a configuration change, an empty
+/// command, and the remaining commands.
 pub(super) fn entries<C: AsRef<[u8]>>(commands: &[C]) -> Vec<Entry> {
     let mut commands = commands.iter().map(|command| {
         let payload = Bytes::copy_from_slice(command.as_ref());

@@ -22,6 +22,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         self.assert_durable(opened, expected, "flushed");
     }
 
+    /// Checks that a group's state is durable if `flush_group` has returned true.
     pub(super) fn flush_of_group(&self, expected: &Expected<M::Output, V>) {
         let opened = self.open_new();
         catch_up(&opened.machine, GROUP, &self.entries);
@@ -31,6 +32,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         }
     }
 
+    /// Checks that a restored state is durable without a further flush.
     pub(super) fn restart_after_restore(&self, expected: &Expected<M::Output, V>) {
         let (source, target) = (self.open_new(), self.open_new());
         catch_up(&source.machine, GROUP, &self.entries);
@@ -82,7 +84,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         Index(self.entries.len() as u64)
     }
 
-    /// Restarts a machine that has applied all entries, and applies the lost ones again.
+    /// Restarts a machine that has applied all entries, applies the entries that the restart has lost, and checks the final state.
     fn restart_and_catch_up(
         &self,
         opened: Opened<M>,
@@ -100,8 +102,8 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         opened
     }
 
-    /// Restarts a machine that has applied all entries, and has made them durable as `how` says. With `keeps_state`, it must have
-    /// lost none.
+    /// Restarts a machine whose final state was flushed or restored. If `keeps_state` is true, that state must survive. Otherwise the
+    /// machine only has to catch up. `how` names the flush or restore in the failure message.
     fn assert_durable(&self, opened: Opened<M>, expected: &Expected<M::Output, V>, how: &str) {
         if !opened.machine.keeps_state() {
             self.restart_and_catch_up(opened, expected);

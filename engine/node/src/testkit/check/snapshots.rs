@@ -1,4 +1,7 @@
-//! Checks the views of snapshots and their restores, also with a writer or a reader that fails.
+//! Checks that a state machine saves and restores snapshots correctly, even if the snapshot's writer or reader fails.
+//!
+//! Saving has two steps. `StateMachine::snapshot` returns a *view*, which is a frozen image of a group's state.
+//! `SnapshotView::write_to` serialises that view later, when the group's state may have changed.
 
 use std::fmt::Debug;
 
@@ -15,7 +18,7 @@ pub(super) fn save<M: StateMachine>(machine: &M, group: GroupId) -> Buffer {
     Buffer::of(machine.snapshot(group).expect("`snapshot` succeeds"))
 }
 
-/// Restores a snapshot, and checks the applied index.
+/// Restores a snapshot whose last entry is `index`, and checks that `index` becomes the applied index.
 pub(super) fn restore<M: StateMachine>(machine: &M, group: GroupId, index: Index, from: &Buffer) {
     let restored = machine.restore(group, index, TERM, &mut from.reader());
     restored.expect("`restore` accepts a snapshot of the same state machine");
@@ -40,7 +43,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
             let (covered, later) = entries.split_at(split);
             let index = covered[split - 1].index;
             let (snapshot, state_at_snapshot) = self.save_late(split);
-            // The target first gets no state, an older one or a newer one, which `restore` must replace.
+            // `restore` must replace any previous state, so the target starts with none, with an older one, or with the final one.
             for old_entries in [0, split.div_ceil(2), entries.len()] {
                 let Opened {
                     machine: target, ..
@@ -63,8 +66,10 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         }
     }
 
-    /// Takes a view after `split` entries, and writes it only after the remaining entries and a restore. Returns the snapshot, and
-    /// the state that it must have.
+    /// Returns a snapshot of the first `split` entries, and the state that the snapshot must contain.
+    ///
+    /// The view is written late, to expose a view that does not freeze the state. Between taking the view and writing it, the machine
+    /// applies the remaining entries, and then restores a snapshot of the first entry.
     fn save_late(&self, split: usize) -> (Buffer, V) {
         let Opened { machine, .. } = &self.open_new();
         let first = &self.entries[..1];
@@ -79,7 +84,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         (Buffer::of(view), state)
     }
 
-    /// Checks that a view reports the failure of its writer.
+    /// Checks that `SnapshotView::write_to` returns an error if its writer fails.
     pub(super) fn failing_writer(&self) {
         let Opened { machine, .. } = &self.open_new();
         catch_up(machine, GROUP, &self.entries);
@@ -104,7 +109,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
             let mut reader = snapshot.failing_reader(max_bytes);
             let result = machine.restore(GROUP, index, TERM, &mut reader);
             if !reader.has_failed() {
-                continue; // the machine does not need the last bytes
+                continue; // `restore` stopped reading before the point of failure
             }
             assert!(
                 matches!(
@@ -113,12 +118,14 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
                 ),
                 "`restore` must return its reader's failure as `RestoreError::Snapshot`: {result:?}"
             );
-            // An emptied group may refuse reads until its next restore, so only a restart shows whether it is empty.
             let violation = "a failed `restore` leaves neither the previous state nor an empty one";
+            // A nonzero applied index means that the group claims to be unchanged.
             if applied(machine, GROUP) != Index::ZERO {
                 assert_eq!(applied(machine, GROUP), old_index, "{violation}");
                 self.assert_state(machine, GROUP, &old_state, violation);
             }
+            // An emptied group may refuse reads until its next restore, so its state is checked only after a restart. Leftovers of
+            // the failed restore then show as a wrong final state.
             machine.flush().expect("`flush` succeeds");
             let Opened { machine, .. } = &self.restart(opened);
             catch_up(machine, GROUP, &self.entries);

@@ -1,7 +1,7 @@
 //! Calls a machine from four threads at once, as the engine does.
 //!
-//! Two threads apply entries, each to a group of its own. Two others flush, and save, restore and remove further groups. The results must
-//! equal those of one thread.
+//! Two threads, the *appliers*, apply entries to one group each. The other two threads flush the machine, and each repeatedly fills,
+//! saves, restores and removes a further group. The appliers' outputs and states must equal those of a single-threaded run.
 
 use std::fmt::Debug;
 use std::sync::Barrier;
@@ -19,9 +19,9 @@ use super::log::{applied, apply_in_batches_of, catch_up};
 use super::snapshots::{restore, save};
 use super::{Check, GROUP, OTHER};
 
-/// The groups that apply entries. They have the lowest and the highest id.
+/// The appliers' groups. They have the lowest and the highest possible id.
 const APPLYING_GROUPS: [GroupId; 2] = [GroupId(0), GroupId(u32::MAX)];
-/// A thread stops repeating its commands at the first of these three limits.
+/// An applier stops repeating the entries once it exceeds any of these three limits.
 const MAX_TIME: Duration = Duration::from_millis(300);
 const MAX_ENTRIES: usize = 5_000;
 const MAX_BYTES: usize = 8 << 20;
@@ -30,8 +30,9 @@ const MAX_BYTES: usize = 8 << 20;
 type Run<M> = (Vec<Entry>, Vec<<M as StateMachine>::Output>);
 
 impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, M, V> {
+    /// Checks that concurrent calls change neither the outputs, nor the states, nor what a restart recovers.
     pub(super) fn threads(&self) {
-        // A failure without other threads is reported as such.
+        // A single-threaded run comes first, so that a failure with these group ids is not blamed on concurrency.
         for group in APPLYING_GROUPS {
             self.record_expected(group, &self.entries);
         }
