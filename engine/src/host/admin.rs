@@ -115,7 +115,7 @@ impl<M: StateMachine> Host<M> {
     /// Deletes the local replica without a membership change. Its term and vote are kept. A group that is moving to another
     /// shard ignores the request.
     ///
-    /// Use this only for a group that is being deleted on all its nodes, or that removed this node long ago. Otherwise the
+    /// Use this only for a group that is being deleted on all its nodes, or for a group that removed this node long ago. Otherwise the
     /// group loses a replica that it counts on.
     pub fn discard(&self, group: GroupId) {
         self.add_tick_task(group, TickTask::Discard(group));

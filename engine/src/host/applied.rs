@@ -20,11 +20,11 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Default)]
 pub(super) struct AppliedIndexes {
     channels: Mutex<FxHashMap<GroupId, watch::Sender<Index>>>,
-    /// Whether `channels` has an element. Without one, applying entries takes no lock.
+    /// Whether `channels` is non-empty. While no caller waits, this flag saves the lock when entries are applied.
     is_watched: AtomicBool,
 }
 
-/// One caller's subscription. Dropping the last one of a group removes the group's channel.
+/// One caller's subscription. Dropping a group's last subscription removes the group's channel.
 struct Subscription<'a> {
     indexes: &'a AppliedIndexes,
     group: GroupId,
@@ -33,7 +33,8 @@ struct Subscription<'a> {
 }
 
 impl AppliedIndexes {
-    /// Returns a copy of the indexes if any caller waits. A caller that subscribes later finds its index in the replica's status.
+    /// Returns a copy of `applied` if any caller waits, and otherwise an empty list. A caller that subscribes later finds its index in
+    /// the replica's status.
     pub fn select_watched(&self, applied: &[(GroupId, Index)]) -> Vec<(GroupId, Index)> {
         if self.is_watched.load(Ordering::SeqCst) {
             applied.to_vec()
@@ -42,7 +43,8 @@ impl AppliedIndexes {
         }
     }
 
-    /// Wakes the callers that wait for these indexes. The shard must have them already, so that a woken caller sees them in the status.
+    /// Wakes the callers that wait for these indexes. The indexes must already have been sent to the group's shard (its event loop), so
+    /// that a woken caller sees them in the status.
     pub fn publish(&self, applied: &[(GroupId, Index)]) {
         if applied.is_empty() {
             return;
@@ -71,7 +73,7 @@ impl Subscription<'_> {
     /// Waits until an index of at least `min_index` is published, and returns it.
     async fn wait_for(&mut self, min_index: Index) -> Option<Index> {
         let receiver = self.receiver.as_mut()?;
-        // A value from before the subscription does not count, because it may be that of an earlier replica.
+        // A value from before the subscription does not count, because it may come from an earlier replica of the group on this node.
         loop {
             receiver.changed().await.ok()?;
             let index = *receiver.borrow_and_update();

@@ -45,7 +45,8 @@ pub(super) struct ApplyStage<M: StateMachine> {
     applier: Mutex<Option<Applier<M, Proposal<M>>>>,
     /// The number of tasks that entered the mailbox and whose results have not been reported yet.
     queued: AtomicUsize,
-    /// For a state machine that never blocks, the maximum entries of an inline round. It follows the speed of the last round.
+    /// For a state machine that never blocks, the maximum entries of an inline round. The limit is derived from the speed of the last
+    /// round.
     max_inline_entries: AtomicU64,
     /// When the current round began. `None` between rounds.
     round_start: Mutex<Option<Instant>>,

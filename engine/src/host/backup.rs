@@ -32,7 +32,7 @@ impl<M: StateMachine> Host<M> {
 
     /// Creates a group from an exported state, with this node as its only member. Returns when the group is durable.
     ///
-    /// The state machine restores the state after the call, so only a successful read shows that it has accepted it.
+    /// The state machine restores the state after the call returns, so only a successful read shows that the state was accepted.
     ///
     /// Other nodes can join afterwards. They receive the state from this node, so all replicas are equal.
     ///

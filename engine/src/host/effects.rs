@@ -33,7 +33,7 @@ impl<M: StateMachine> Inner<M> {
             tracing::error!(%error, "the log refused a batch: this node stops serving");
             self.on_log_failure(&error);
             // The peers of an idle group expect no heartbeats, and would not notice that this node has stopped. The messages that wake
-            // them are therefore still sent, and depend on no durable state. All other messages are dropped.
+            // them are therefore still sent, which is safe because they depend on no durable state. All other messages are dropped.
             effects
                 .send
                 .retain(|envelope| envelope.message.is_wake_up_call());
@@ -54,11 +54,14 @@ impl<M: StateMachine> Inner<M> {
             transport.introduce_peer(node, address);
         }
         // A node that has lost its data sends join requests, which make each group replace the member that has this node's id. That
-        // member may still run in another process, a *twin*. Such a request is therefore dropped until `may_displace` has probed the
-        // member's recorded address, and has found no twin there. Other messages have no address to check, and are kept.
+        // member may still run in another process, a *twin*. `may_displace` therefore probes the member's recorded address first:
+        // - If the probe has not finished, or a twin has responded recently, the request is dropped.
+        // - If a twin responded longer ago and is silent now, it may only be restarting. The request is then sent only if the
+        //   application waits in a `Host::join` call (`has_join_caller`).
+        // - If the probe has finished and no twin has ever responded, the request is sent.
         effects.send.retain(|envelope| {
             let address_to_check = shard.address_to_check_for_twin(envelope);
-            // A twin that has fallen silent may just be restarting. It is replaced only if the application waits in a `Host::join` call.
+            // Only such a join request has an address to check. All other messages are sent.
             address_to_check.is_none_or(|(address, has_join_caller)| {
                 transport.may_displace(address, has_join_caller)
             })
@@ -122,7 +125,7 @@ impl<M: StateMachine> Inner<M> {
     /// Passes an input from one shard to another. Each shard receives its inputs through a queue, its *mailbox*.
     ///
     /// An `Adopt` input carries a group that moves to shard `to`. The group's inputs that still wait in the old mailbox move with
-    /// it. If they stayed behind, later requests would go straight to the new mailbox and overtake them.
+    /// it. Otherwise later requests would go straight to the new mailbox, and overtake those inputs.
     fn forward_to_shard(&self, from: usize, to: usize, input: ShardInput<Proposal<M>, Read>) {
         let push = |inputs| {
             if self.mailboxes[to].push_all(inputs).is_err() {

@@ -1,6 +1,6 @@
 //! Handles a failure of the whole node by *fencing* it: the node serves nothing until it is restarted.
 //!
-//! After an error of the state machine or a panic, the state in memory may hold a part of an entry. The host then starts no further
+//! After an error of the state machine or a panic, the state in memory may reflect a partly applied entry. The host then starts no further
 //! call of the state machine. Otherwise:
 //!
 //! 1. A call of `apply` advances its applied index, and panics before it has executed the command.
@@ -25,7 +25,7 @@ use crate::traits::LogError;
 pub(super) struct FailureState<E> {
     /// The first failure, which is usually the cause of the others.
     first: watch::Sender<Option<NodeFailure>>,
-    /// Whether the state machine has failed, or a thread has panicked.
+    /// Whether the state machine's data may be inconsistent, because the state machine has failed or a thread has panicked.
     is_state_in_doubt: AtomicBool,
     /// The state machine's first error, until the shutdown returns it.
     machine_error: Mutex<Option<E>>,

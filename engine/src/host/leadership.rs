@@ -9,7 +9,7 @@
 //! 1. It starts a transfer in each group that this node leads, and then *polls* the status of these groups.
 //! 2. A leader aborts a transfer after an election timeout. The hand-over therefore starts the unfinished transfers again about once
 //!    a second. Each such interval is an *attempt*.
-//! 3. The hand-over ends when each group has either moved or has no possible target, or when the caller's timeout expires.
+//! 3. The hand-over ends when each group either has another leader or has no possible target, or when the caller's timeout expires.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

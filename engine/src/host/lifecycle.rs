@@ -143,7 +143,7 @@ impl<M: StateMachine> Drop for Host<M> {
         if self.inner.stopping.load(Ordering::Acquire) {
             return;
         }
-        // A panic must not leave this function: during another panic, it would abort the process.
+        // A panic must not escape from `drop`, because a panic during unwinding aborts the process.
         let error = match catch_unwind(AssertUnwindSafe(|| self.shut_down())) {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error.to_string(),

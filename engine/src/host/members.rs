@@ -60,14 +60,13 @@ impl<M: StateMachine> Host<M> {
     /// random id, which the other members record. They notice that the id has changed, so the empty replica does not count towards
     /// the quorum until it has rejoined.
     ///
-    /// This protection fails, and committed entries can be lost, if a majority that cannot notice the change elects a leader before any
-    /// other member contacts it. Such a majority consists of nodes that have lost their data, and possibly of members that never recorded
-    /// the ids of the lost directories.
+    /// Two kinds of member cannot notice the change: nodes that have lost their own data, and members that never recorded the old ids. If
+    /// such members form a majority, they may elect a leader before any other member contacts them. Committed entries can then be lost.
     ///
     /// To avoid this risk, give a node that has lost its data a new node id.
     ///
     /// # Errors
-    /// See [`BootstrapError`]. The state machine must have no state of a new group.
+    /// See [`BootstrapError`]. The state machine must not already hold data for a new group.
     pub async fn bootstrap(
         &self,
         group: GroupId,
@@ -123,8 +122,8 @@ impl<M: StateMachine> Host<M> {
     /// The request goes to the other nodes in `membership`, and one reachable member is enough. The replica starts as a
     /// learner, and a future voter is promoted when it has caught up (thesis §4.2.1).
     ///
-    /// Dropping the future cancels the join. If no leader has contacted the replica yet, it is deleted. If it is already a
-    /// member, it stays and continues to catch up. Another call resumes the join.
+    /// Dropping the future cancels the join. If no leader has contacted the replica yet, it is deleted. A replica that is already a
+    /// member stays, and continues to catch up. Another call resumes the join.
     ///
     /// # Errors
     /// See [`JoinError`]. The call waits for as long as no member is reachable, so wrap it in a timeout.
@@ -220,7 +219,8 @@ impl<M: StateMachine> Host<M> {
 }
 
 impl<M: StateMachine> Inner<M> {
-    /// Tells the shards which of these groups have a state, so that none is founded on top of one. An unreadable state counts too.
+    /// Records for the shards which of these groups already have data in the state machine, so that no group is bootstrapped over
+    /// existing data. Unreadable data counts as existing.
     /// Returns false if the node has failed or is stopping.
     fn record_states(&self, groups: &[GroupId]) -> bool {
         for &group in groups {

@@ -4,7 +4,8 @@
 //!
 //! 1. The group's shard (the event loop that runs it) finds that a snapshot is due, and queues [`SnapshotWork::Begin`].
 //! 2. A free snapshot thread takes that item, asks the shard for the view, and waits.
-//! 3. The shard *reserves* the waiting thread, which must get only one view. It then asks the worker that applies the group's entries.
+//! 3. The shard *reserves* the waiting thread, which must get only one view. The shard then requests the view from the worker that
+//!    applies the group's entries.
 //! 4. That worker takes the view between two entries, and passes it in a `SnapshotTask::Save` to the waiting thread, which writes it.
 //!
 //! The view is taken this late because it can keep old data of all groups in memory. If views were taken in step 1:

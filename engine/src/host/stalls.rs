@@ -41,8 +41,8 @@ pub(super) struct StallState {
 }
 
 impl<M: StateMachine> Host<M> {
-    /// Whether the disk is stalled: a recent log write took an election timeout (at least 1 s), or the current call of the state
-    /// machine has taken several. Groups whose entries wait for that work cannot respond, even if this node still leads them.
+    /// Whether the disk is stalled: a recent log write took an election timeout (at least 1 s), or the current call of the state machine
+    /// has taken several election timeouts. Groups whose entries wait for that work cannot respond, even if this node still leads them.
     pub fn is_stuck(&self) -> bool {
         self.inner.is_stuck()
     }

@@ -70,7 +70,7 @@ impl Timeline {
         Arc::new(Self { begin, ends, index })
     }
 
-    /// The log index of a proposal that has returned its output.
+    /// The log index of the proposal's entry. The value is final only once the proposal has returned its output.
     #[doc(hidden)]
     pub fn index(&self) -> Index {
         Index(self.index.load(Relaxed))

@@ -33,7 +33,8 @@ use crate::types::GroupId;
 const MAX_BORROWED_TURNS: usize = 6;
 /// The maximum work in a borrower's turn. Each message or other input counts as one unit, and so does each KiB of payload.
 const MAX_BORROWED_WORK: usize = 64;
-/// With more client calls than this in flight, the shard is not borrowed: batching saves more than the thread handoff costs.
+/// With more client calls than this in flight, the shard is not borrowed: the gain from batching then exceeds the cost of waking the
+/// shard's thread.
 const MAX_CALLS_TO_BORROW: usize = 4;
 /// With more calls than this in flight, the shard counts as busy until its next tick, and is not borrowed.
 ///

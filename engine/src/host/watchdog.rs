@@ -1,8 +1,8 @@
-//! The watchdog thread: transfers the node's leaderships while it is stalled or its disk is full. It also measures the free space, and
-//! disconnects a node that has failed.
+//! The watchdog thread: transfers the node's leaderships while it is stalled or its disk is full. The thread also measures the free disk
+//! space, and closes this node's connections after a fatal failure.
 //!
-//! The rules of [`crate::outage`] decide when. They bound the rate of transfers, because all nodes may have the same problem. The storage
-//! node runs those rules itself, with its knowledge of the peers' health, and has no watchdog.
+//! The rules of [`crate::outage`] decide when to transfer. They limit the rate of transfers, because all nodes may have the same problem.
+//! The etcd-compatible server starts no watchdog: it runs those rules itself, with its knowledge of the peers' health.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -20,7 +20,8 @@ use crate::types::{GroupId, NodeId};
 
 /// The time between two checks of the node's condition.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The longest wait for a shard's status. A shard that hangs sends no heartbeats, so its groups elect other leaders without a transfer.
+/// The longest wait for a shard's status. A shard (event loop) that hangs sends no heartbeats, so its groups elect other leaders without
+/// a transfer.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<M: StateMachine> Host<M> {
@@ -73,7 +74,7 @@ impl<M: StateMachine> Inner<M> {
         }
     }
 
-    /// Returns each group that this node leads and that another voter may lead, with that voter.
+    /// Returns a transfer target for each group that this node leads. Groups without a possible target are omitted.
     fn possible_transfers(&self, attempt: usize) -> Vec<(GroupId, NodeId)> {
         let (sender, responses) = mpsc::channel();
         self.broadcast(|| {
@@ -83,7 +84,7 @@ impl<M: StateMachine> Inner<M> {
         });
         drop(sender); // the channel closes after the last response
         let statuses = std::iter::from_fn(|| responses.recv_timeout(STATUS_TIMEOUT).ok()).flatten();
-        // Only a leader's status lists followers, so no other has a target.
+        // Only a leader's status lists followers, so a group that this node does not lead has no target.
         let transfers = statuses.filter_map(|status| {
             let target = transfer_target(&status, |_| true, attempt).ok()?;
             Some((status.group, target))
@@ -107,7 +108,7 @@ fn log_change(fault: Option<Fault>) {
     match fault {
         Some(Fault::Full) => tracing::warn!("the log's disk is full: this node accepts no entries"),
         Some(Fault::Stuck) => tracing::warn!("a log write or a call of the state machine hangs"),
-        Some(Fault::Failed) => {} // a failure ends the watchdog, and has its own line
+        Some(Fault::Failed) => {} // a failure ends the watchdog, and is logged where it occurs
         None => tracing::info!("this node accepts and applies entries again"),
     }
 }

@@ -35,9 +35,9 @@ use crate::types::{Index, NodeId, Term};
 pub struct Candidate {
     /// Whether each voter that has responded has granted its vote.
     pub(super) votes: BTreeMap<NodeId, bool>,
-    /// Whether the candidate's own vote is queued behind the disk writes. That vote counts only when the writes are durable.
+    /// Whether the candidate's own vote has been attached to a disk write. The vote counts only when that write is durable.
     ///
-    /// In an election, the writes include the vote itself. In a pre-vote, the vote is not stored, and only waits for earlier writes.
+    /// In an election, the write stores the vote. In a pre-vote, the vote is not stored, but it still waits for all earlier writes.
     pub(super) is_own_vote_queued: bool,
     /// The members that an operator has named for a quorum recovery. All their votes are needed, and no other vote counts.
     pub(super) survivors: Option<BTreeSet<NodeId>>,
@@ -92,7 +92,8 @@ impl Group {
             && self.hard_state.term < Term(u64::MAX)
     }
 
-    /// Whether this replica is campaigning for a quorum recovery. A leader is excluded, because the winner still has `survivors()`.
+    /// Whether this replica is campaigning for a quorum recovery. The role is checked too, because `survivors()` stays set after the
+    /// replica has won.
     pub(super) fn is_recovery_candidate(&self) -> bool {
         self.survivors().is_some() && !matches!(self.role, Role::Leader(_))
     }
@@ -118,7 +119,7 @@ impl Group {
     }
 
     /// Starts an election in the next term (Raft §5.2). The replica votes for itself, and counts that vote once it is durable.
-    /// `transfer` says that the leader has asked for this election.
+    /// `transfer` is true if the leader has asked for this election.
     pub(super) fn become_candidate(&mut self, transfer: bool) {
         assert!(
             !matches!(self.role, Role::Leader(_)),
@@ -233,7 +234,8 @@ impl Group {
     ///    has applied a newer membership than that one.
     /// 2. The candidate's configuration is recent enough:
     ///    - A joining replica requires that the index of that configuration has reached the barrier.
-    ///    - Any other replica refuses a candidate that has an older configuration, and is not a voter in the replica's own.
+    ///    - Any other replica refuses a candidate only if the candidate's configuration is older than the replica's, and the replica's
+    ///      configuration does not list the candidate as a voter.
     /// 3. The candidate's log is up to date (Raft §5.4.1).
     fn is_eligible_candidate(&self, candidate: NodeId, request: VoteRequest) -> bool {
         self.own_incarnation_may_vote(request)

@@ -35,7 +35,7 @@ use super::membership::MAX_MEMBERS;
 use crate::traits::PeerAddress;
 use crate::types::{Index, NodeId};
 
-/// The most steps of a change. One change can remove all members, and add as many new ones.
+/// The maximum number of steps in a change. One change can remove all members, and add as many new ones.
 const MAX_STEPS: usize = 2 * MAX_MEMBERS;
 
 /// One step of a `ConfChange`, which concerns one node.

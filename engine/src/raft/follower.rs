@@ -39,7 +39,8 @@ impl Group {
         }
         if self.must_join() {
             // A joining replica takes no entries, but notes the leader's commit index. A peer may later claim that this replica is not a
-            // member. The replica ignores that claim if the peer has applied less than this index, and so may have missed its addition.
+            // member. The replica ignores that claim if the peer has applied less than this index, and so may not know that the replica
+            // was added.
             self.lifecycle.record_leader_index_if_joining(commit);
             self.request_snapshot(from);
             return;
@@ -80,8 +81,8 @@ impl Group {
             // acknowledgement of that append was lost, the leader probes again.
             return;
         }
-        // A replica that has lost its state needs a snapshot from a voter that still has the state. The replica therefore withholds its
-        // acknowledgement from a configuration change that removes the last such voter.
+        // A replica that has lost its state needs a snapshot from a voter that still has the state. The replica therefore does not
+        // acknowledge a configuration change that removes the last such voter.
         if self.would_remove_last_voter_with_state(last, commit) {
             return; // the replica requests a snapshot at the next heartbeat
         }
@@ -178,7 +179,7 @@ impl Group {
     /// commit index (its *barrier*, see [`super::extensions::barrier`]).
     ///
     /// With read leases, the response is also a promise to grant no vote during the next election timeout. The promise is not stored.
-    /// Instead, a restarted replica assumes that it has made one if its stored term is above zero. A term must therefore be on disk
+    /// Instead, a restarted replica assumes that it has made a promise if its stored term is above zero. A term must therefore be on disk
     /// before the response is sent. That is certain if the log has a durable entry. Otherwise, the response waits for the pending writes.
     fn respond_to_heartbeat(&mut self, leader: NodeId, read_round: u64) {
         if self.awaits_barrier() {

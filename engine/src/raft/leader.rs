@@ -101,9 +101,9 @@ pub struct Leader {
     last_at_heartbeat: Index,
     /// The number of consecutive rounds of heartbeats that were skipped, because the peers received appends instead.
     skipped_heartbeats: u32,
-    /// The unapplied proposals, as the last index and the size of each run of them that is applied together. Their total size is
-    /// limited, so a proposal is added in two steps. `reserve_bytes` checks and counts its size before it is appended.
-    /// `assign_reservation` records it here afterwards, when its index is known.
+    /// The unapplied proposals. Each element has the last index and the size of a run of proposals that are applied together. The total
+    /// size is limited, so a proposal is added in two steps. `reserve_bytes` checks and counts its size before it is appended.
+    /// `assign_reservation` records the proposal here afterwards, when its index is known.
     reservations: SmallQueue<(Index, usize)>,
     /// The total size of the unapplied proposals.
     reserved_bytes: usize,

@@ -1,7 +1,8 @@
 //! The phases of a replica ([`Group`]), from its creation to its deletion.
 //!
 //! The Raft paper assumes that a server keeps its disk and its state machine's data (its *state*). A replica here can lose either,
-//! and can leave its group and return. Its [`Phase`] says what it may do meanwhile. A healthy replica is in the phase `Member`.
+//! and can leave its group and return. Its [`Phase`] determines what it may do in each of these situations. A healthy replica is in the
+//! phase `Member`.
 //!
 //! `Group::phase` computes the phase, `Phase::rights` says what each phase allows, and `Phase::may_become` lists all transitions.
 //! Each phase is explained at its variant of [`Phase`], below. The main paths through the phases are:
@@ -18,7 +19,7 @@
 //! | The log may have diverged from other members' logs. | `Member` → `InConflict` or `Unverified` |
 //!
 //! The conditions of several phases can hold at once, for example those of `Halted` and `InConflict`. `Group::phases` returns them all,
-//! and `Group::phase` returns the one that is declared first. The replica serves clients only if all of them allow it.
+//! and `Group::phase` returns the one that is declared first. The replica serves clients only if each of those phases allows that.
 
 mod state;
 #[cfg(test)]

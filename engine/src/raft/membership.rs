@@ -38,7 +38,7 @@ use crate::types::{Index, NodeId};
 
 /// The maximum number of members in a group. A quorum of more than a few voters only adds latency.
 pub const MAX_MEMBERS: usize = 64;
-/// The bound of an index or a term with which a group starts. It leaves the upper half of `u64` for the group to grow.
+/// The exclusive upper bound for the index and the term with which a group starts. It leaves the upper half of `u64` for the group to grow.
 pub(crate) const MAX_FIRST_POSITION: u64 = u64::MAX / 2;
 
 /// The role of a member.
@@ -77,7 +77,8 @@ pub struct Membership {
     pub joint: Option<Joint>,
     /// The log index of the change that produced this membership, or zero for the initial one. It serves as a version number.
     pub index: Index,
-    /// The incarnation of each member: the random id of its data directory. A member is absent until a leader has recorded that id.
+    /// The incarnation of each member: the random id of its data directory. The map has no entry for a member until a leader has recorded
+    /// that id.
     ///
     /// A node that returns with another incarnation has lost its votes and its log. It does not count as the member until it has
     /// left the group and joined again. See `raft/extensions/incarnation.rs`.

@@ -54,7 +54,7 @@ pub enum Message {
     RequestVoteResponse {
         /// Whether the sender has granted its vote.
         granted: bool,
-        /// The `last_index` of the request. The candidate counts the vote only for the log that it identifies. Otherwise:
+        /// The `last_index` of the request. The candidate counts the vote only if its log still ends at that entry. Otherwise:
         ///
         /// 1. A candidate requests votes before its own write is durable, and a voter grants one.
         /// 2. The candidate crashes, and loses its term and the tail of its log.
@@ -354,7 +354,7 @@ pub enum AppendResponse {
         /// The follower's last index.
         last: Index,
     },
-    /// The follower's disk is full. The leader probes it with empty appends until it has free space again.
+    /// The follower's disk is full. The leader sends empty appends as probes until the follower has free space again.
     NoRoom {
         /// The last durable index at which the follower's log matches the leader's.
         last: Index,

@@ -126,8 +126,8 @@ pub struct Group {
     limits: Arc<Limits>,
 
     // The state of the paper's Figure 2
-    /// The term and the vote. The term never falls, and a vote that was cast changes only with the term. The commit index in here
-    /// may lag: the current one is in `log`.
+    /// The term and the vote. The term never falls, and a vote that was cast changes only with the term. This field's commit index may
+    /// lag behind the current one, which is in `log`.
     hard_state: HardState,
     /// The last entry's term never exceeds the current term, unless the disk has lost the stored term.
     log: RaftLog,

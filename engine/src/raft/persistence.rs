@@ -145,7 +145,7 @@ impl Group {
                 Role::Follower => false,
                 Role::Leader(leader) => {
                     // The followers can normally commit an entry without the leader's copy. That copy matters in four cases:
-                    // - It is the only voter.
+                    // - The leader is the only voter.
                     // - Witnesses (voters without data) get an entry only after it is durable on the leader.
                     // - The group is recovering from a lost quorum, so a commit needs all remaining members (`survivors`).
                     // - A peer has already stored more than the leader, so the leader's copy may complete a quorum.

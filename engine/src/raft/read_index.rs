@@ -5,7 +5,7 @@
 //! 1. It waits until an entry of its term is committed. Its commit index then covers all earlier commits.
 //! 2. It records that commit index as the **read index**.
 //! 3. It sends a numbered **round** of heartbeats, and each response **echoes** that number.
-//! 4. It waits until a quorum has echoed that round or a later one. That proves that it was still the leader when the read began.
+//! 4. It waits until a quorum has echoed that round or a later one. The echoes prove that it still led when the read began.
 //! 5. It serves the read once the read index is applied.
 //!
 //! A read that arrives during a round must wait for a later round. A leader never reuses a round number, so a delayed echo cannot

@@ -94,8 +94,8 @@ pub(crate) enum Rpc {
     TransferLeadership {
         to: NodeId,
     },
-    /// Asks the leader for a transfer to the sender. The sender accepts a `LeadershipOffer`, or is the group's *preferred leader*:
-    /// the voter that should lead so that the leaders of many groups spread evenly over the nodes.
+    /// Asks the leader for a transfer to the sender. The sender either responds to a `LeadershipOffer`, or is the group's
+    /// *preferred leader*: the voter that should lead so that the leaders of many groups spread evenly over the nodes.
     LeadershipRequest,
     /// Offers a transfer to a voter, because the leader's node leads too many groups.
     LeadershipOffer,
@@ -140,7 +140,7 @@ pub(crate) enum Rpc {
     /// Asks for the group's commit index. The sender is joining, and its log is empty. It needs that index to recognise a candidate
     /// that lacks committed entries. The index is called the sender's *barrier* ([`super::extensions::barrier`]).
     BarrierRequest {
-        /// A random number that the response repeats. The sender ignores responses to its requests from before a restart.
+        /// A random number that the response repeats. It lets the sender ignore responses to the requests that it made before a restart.
         nonce: u64,
     },
     /// The index is `None` if the sender cannot confirm its commit index.

@@ -7,7 +7,8 @@
 //!
 //! 1. `on_message` decodes it, and checks that the sender's log has not diverged from this replica's. This is the *history check*.
 //! 2. `on_history_checked_message` checks whether the sender is a member.
-//! 3. `check_term` applies the rules of terms. A message whose `Scope` is `AnyTerm` skips this step.
+//! 3. `check_term` applies the rules of terms. A message that is valid in any term ([`Scope::AnyTerm`]), such as a forwarded proposal or
+//!    a join request, skips this step.
 //! 4. `dispatch` calls the message's handler.
 //!
 //! The checks also cover two failures that the paper excludes:
@@ -44,8 +45,8 @@ use crate::block::lists;
 use crate::compat::messages::{self, Nonces};
 use crate::types::{NodeId, Term};
 
-/// The highest plausible term. A replica that has stored a higher one treats its disk as damaged, and is quarantined. Otherwise it
-/// would spread that term to its group.
+/// The highest plausible term. A replica that has stored a higher term treats its disk as damaged, and is quarantined. Otherwise the
+/// replica would spread that term to its group.
 pub(super) const MAX_TERM: Term = Term(u64::MAX / 2);
 /// The most that one message can raise a replica's term. Real terms do not differ that much: it would take over a hundred years of
 /// one election per second. With this limit, it takes four billion faulty messages to reach the largest term.
@@ -111,11 +112,12 @@ impl Group {
         {
             return;
         }
-        // The pre-vote of a quorum recovery uses a much higher term, so its responses are handled before the check of terms.
+        // The pre-vote of a quorum recovery uses a term far above the current one, so its responses are handled before `check_term`.
         if self.intercept_in_recovery_pre_vote(from, term, &rpc) {
             return;
         }
-        // The candidate of a quorum recovery is refused if it may lack a committed entry of this replica.
+        // The history check refuses a quorum recovery's candidate that may lack an entry that this replica has committed. That check was
+        // skipped if either node has no incarnation, so the same rule is applied here, from the terms in the vote request.
         if self.must_refuse_unchecked_recovery(sender, &rpc) {
             return self.refuse_recovery(sender, &rpc);
         }
@@ -159,9 +161,11 @@ impl Group {
                 self.on_forwarded_conf_change(from, request, *change);
             }
             Rpc::TransferLeadership { to } => self.on_transfer(to),
-            // A voter asks to become the leader, or the leader offers that. Both messages have the same encoding.
+            // An offer has the same encoding as a request, so it arrives as `LeadershipRequest`. Only a leader acts on it here. An offer
+            // to a follower is handled outside the Raft core (`shard/leader_transfers.rs`).
             Rpc::LeadershipRequest | Rpc::LeadershipOffer => self.on_leadership_request(from),
-            // A peer asks whether it is still a member, or wakes this quiesced replica. Both messages have the same encoding.
+            // A `WakeUp` has the same encoding as a `MembershipRequest`, so the receiver cannot tell them apart. `Group::step` has
+            // already woken this replica if it was idle. The handler checks whether the sender is still a member.
             Rpc::MembershipRequest | Rpc::WakeUp => self.on_membership_request(from),
             // These messages report the sender's configuration, and may summarise its log. This replica can learn from them that it
             // has been removed, or that more entries are committed.
@@ -176,7 +180,7 @@ impl Group {
                     term,
                     &report.membership,
                     report.applied,
-                    // The sender may lack entries that this replica has committed. Only `check_history` can prove otherwise.
+                    // This path has not compared the two logs (`check_history` does), so it assumes that the sender may be behind.
                     PeerLog::MayLackCommittedEntries,
                 );
             }
@@ -244,7 +248,7 @@ impl Group {
                 self.on_pre_vote_granted(from, term);
                 false
             }
-            // A message that only a leader sends also identifies the new term's leader.
+            // A message that only a leader sends (`Scope::Leader`) also identifies the new term's leader.
             _ => self.follow_term(term, (rpc.scope() == Scope::Leader).then_some(from)),
         }
     }
@@ -353,7 +357,7 @@ impl Group {
                 return false;
             }
             // The message is dropped, but its sender may still be a valid leader. The leader of an idle group pauses its heartbeats.
-            // `WakeUp` keeps them coming, so that this replica can follow the sender later (step 3 in the module documentation).
+            // `WakeUp` prevents that pause, so that this replica can follow the sender later (step 3 in the module documentation).
             Rpc::Heartbeat { .. } | Rpc::Quiesce { .. } => self.send(from, Rpc::WakeUp),
             _ => {} // dropped: a non-member may not lead or campaign while the configuration is current
         }
@@ -362,6 +366,12 @@ impl Group {
     }
 
     /// Whether this replica's configuration may be out of date, so that a non-member could be a valid leader or candidate.
+    ///
+    /// The configuration may be out of date in three cases:
+    ///
+    /// - The replica is joining the group, or is quarantined (`must_join`).
+    /// - Its log may hold a configuration change that is not applied yet.
+    /// - It has heard from no leader for [`LEADERLESS_TIMEOUTS`] election timeouts.
     ///
     /// Without check-quorum, the result is always true. A deposed leader may then keep sending heartbeats, so this replica would
     /// never count as leaderless.

@@ -130,7 +130,7 @@ impl Group {
     ///
     /// A leader probes that peer again. A follower of that peer shortens its election timeout. The report may be wrong, but
     /// pre-vote keeps the early campaign from disrupting a working leader (thesis §9.6). Without pre-vote, a wrong report costs
-    /// an election. With read leases, a follower keeps its timeout, because the leader's lease relies on it.
+    /// an election. With read leases, a follower keeps its timeout, because the leader's lease relies on that timeout.
     pub(super) fn on_peer_down(&mut self, node: NodeId) {
         // A pending comparison of this log with that peer's log cannot complete now.
         self.discard_history_checks(node);

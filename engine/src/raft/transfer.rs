@@ -87,7 +87,8 @@ impl Group {
         let candidates =
             candidates.filter(|(id, peer)| self.configuration.may_lead(*id) && is_eligible(peer));
         let mut candidates: Vec<_> = candidates.map(|(id, peer)| (id, peer.matched)).collect();
-        // `checked_rem` fails if there is no candidate. Among equal logs, `max_by_key` picks the last one, which the rotation changes.
+        // `checked_rem` returns `None` if there is no candidate. `max_by_key` picks the last of the peers with equal logs, and the
+        // rotation changes which peer that is.
         let steps = usize::try_from(rotation)
             .ok()?
             .checked_rem(candidates.len())?;

@@ -5,8 +5,8 @@
 //! syncs with one journal commit.
 //!
 //! A node that joins a group receives a snapshot, and restores the group's state from it. The snapshots of different groups arrive one
-//! after the other. If each restore started at once, it would finish before the next one, and they would share no journal commit. A
-//! node that is joining many groups therefore collects the restores and starts them together, as a *batch*.
+//! after the other. If each restore started at once, it would finish before the next snapshot arrives, and no restores would share a
+//! journal commit. A node that is joining many groups therefore collects the restores and starts them together, as a *batch*.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;

@@ -41,7 +41,7 @@ impl ResolvedCall {
 impl<B: Backend> Gate<B> {
     /// Returns the [`ResolvedCall`] in a request's extensions. Resolves the request if that value is missing or has expired.
     ///
-    /// `on_refusal` is called if the client may not access the group.
+    /// `on_refusal` is called if the node's access rules deny the client any access to keys.
     pub(crate) fn resolve(
         &self,
         metadata: &MetadataMap,

@@ -31,7 +31,7 @@ impl<'a, B: Backend> PendingWrite<'a, B> {
         }
     }
 
-    /// Ends the wait. `failure` is the write's error, or `None` if it has succeeded or its error is not to be counted.
+    /// Ends the wait. `failure` is the write's error, or `None` if the write has succeeded or its error does not count.
     pub fn end(mut self, failure: Option<&tonic::Status>) {
         self.is_failed = failure.is_some();
     }

@@ -11,6 +11,13 @@
 //!
 //! The methods belong to the `Gate`, through which every request of the etcd API reaches its group. The *records* are this node's
 //! copy of the cluster's list of nodes and groups. A node that is registered in that list is *enrolled*.
+//!
+//! A node that *acts as an etcd member* replaces one member of an etcd cluster (`Mode::EtcdMember`). Such a node serves a single group,
+//! and that group's etcd users also control access to the node's administration services.
+//!
+//! A client can present two unrelated kinds of token:
+//! - An *access token* is configured on the node, and identifies a client in place of a certificate (`client_names`).
+//! - An *auth token* is issued by etcd's `Authenticate` call, and identifies one of a group's users (`credentials`).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -89,7 +96,8 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Combines the group of the client's certificate with the group that the request names. Both must be the same group.
+    /// Returns the group that the client's certificate or the request names, or else the default group. Fails if the two name different
+    /// groups.
     ///
     /// The group that stores the records (the *directory*) is refused. A deleted group is refused once this node can no longer read
     /// its replica.
@@ -247,7 +255,7 @@ impl<B: Backend> Gate<B> {
         Ok(names)
     }
 
-    /// Checks that a client has this role on the node. On a node that uses neither certificates nor tokens, every client
+    /// Checks that a client has this role on the node. On a node that uses neither certificates nor access tokens, every client
     /// has all roles.
     pub fn check_role(&self, extensions: &Extensions, needed: Role) -> Result<(), Status> {
         if let Some(group) = self.certified(extensions)? {
@@ -255,7 +263,7 @@ impl<B: Backend> Gate<B> {
                 "the client's certificate is for group {group} alone"
             )));
         }
-        // On a node that acts as an etcd member, the group's user `root` is the operator.
+        // A node that acts as an etcd member has only one role, `Operate`. While authentication is enabled, only the user `root` has it.
         if self.mode().treats_root_as_operator() && self.role(extensions)?.is_none() {
             return Err(Status::permission_denied(
                 "while authentication is enabled, this needs a client certificate for the user root",
@@ -273,8 +281,8 @@ impl<B: Backend> Gate<B> {
     /// Returns a client's role on the node, or `None` if it has none. `None` compares as lower than every role.
     pub fn role(&self, extensions: &Extensions) -> Result<Option<Role>, Status> {
         if let Some(group) = self.mode().node_auth_group() {
-            // The node acts as an etcd member. Its own services follow the group's authentication rules, because a client could
-            // otherwise use them to bypass those rules.
+            // The node acts as an etcd member. Its administration services follow the group's authentication rules, because a client
+            // could otherwise use those services to bypass the rules.
             let is_root = self
                 .common_name(extensions)?
                 .is_some_and(|name| name == "root");
@@ -297,7 +305,7 @@ impl<B: Backend> Gate<B> {
             .map(|(group, _)| group))
     }
 
-    /// As `certified`, and also returns the name by which the certificate selects the group.
+    /// As [`Self::certified`], but also returns the name by which the certificate selects the group.
     fn group_of_certificate(
         &self,
         extensions: &Extensions,
@@ -323,12 +331,12 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Returns this node's id.
+    /// Returns this node's id, which is the member id in its response headers. Returns `None` if that is not a valid node id.
     pub(super) fn node(&self) -> Option<NodeId> {
         NodeId::new(u32::try_from(self.backend.header_info().member_id).ok()?)
     }
 
-    /// Resolves a group's name or id.
+    /// Returns the id of the group that `named` refers to. An id is returned unchecked. A name must belong to exactly one group.
     pub fn find(&self, named: GroupRef) -> Result<GroupId, BackendError> {
         let name = match named {
             GroupRef::Id(group) => return Ok(group),
@@ -364,8 +372,8 @@ impl<B: Backend> Gate<B> {
         }
     }
 
-    /// Returns the sender's credentials: its token, from either of the two headers that etcd's clients use, or else the user in
-    /// the connection's certificate.
+    /// Returns the credentials that identify the sender as one of a group's users. An auth token takes precedence over the user in the
+    /// connection's certificate. etcd's clients send that token in either of two headers.
     pub(super) fn credentials(
         &self,
         metadata: &MetadataMap,
@@ -373,7 +381,7 @@ impl<B: Backend> Gate<B> {
     ) -> Result<Credentials, Status> {
         if let Some(token) = metadata.get("token").or(metadata.get("authorization")) {
             if !self.mode().takes_passwords() {
-                return Ok(Credentials::Token(String::new())); // the node accepts no tokens, and an empty one is always invalid
+                return Ok(Credentials::Token(String::new())); // auth tokens are disabled, and an empty one is always invalid
             }
             let token = token.to_str().unwrap_or_default();
             let token = token.strip_prefix("Bearer ").unwrap_or(token);

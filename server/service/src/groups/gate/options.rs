@@ -50,7 +50,7 @@ impl<B: Backend> Gate<B> {
         let permit = self
             .ticket(group, &Credentials::None, Kind::Write("Maintenance"), 0)
             .await?;
-        // Options exist since command format 2.
+        // A change of options needs command format 2.
         self.await_format(group, 2).await?;
         // The pin keeps the group's key index in memory until the entry is applied. Otherwise the proposal returns no outcome.
         let _pin = self.load_and_pin(group).await;

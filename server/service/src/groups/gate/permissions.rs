@@ -27,7 +27,7 @@ impl<B: Backend> Gate<B> {
         }
         match self.backend.check_local(group) {
             Err(error) if error.is_absence() => return Err(error.into()),
-            // The lookup needs only that this node has a replica (`is_absence` is false). Other errors are ignored.
+            // The lookup fails here only if this node has no replica of the group (`is_absence`). Other errors are ignored.
             Ok(_) | Err(_) => {}
         }
         let look_up_caller = || {
@@ -91,7 +91,7 @@ impl<B: Backend> Gate<B> {
         from: &Credentials,
         need: Need,
     ) -> Result<(), Status> {
-        // An open group has authentication disabled.
+        // `is_open` means that the group's authentication is known to be disabled.
         if self.backend.machine().is_open(group) {
             return Ok(());
         }

@@ -62,14 +62,14 @@ impl<B: Backend> Gate<B> {
     ) -> Result<T, Status> {
         let thread_permit = self.admission.store_reads.take((group, lane)).await;
         // Only these two lanes wait for the rate limit here. A request in any other lane has already waited when it was admitted
-        // (`Gate::ticket`). A second wait could queue the request behind the permit that it got there.
+        // (`Gate::ticket`). A second wait could queue the request behind the permit that it got at its admission.
         if matches!(lane, Lane::Background | Lane::Watches) {
             self.tenant(group).bucket.wait(lane).await;
         }
         self.ask_in(thread_permit, Some(lane), group, ask).await
     }
 
-    /// Runs a query on the state machine with the sender's credentials. An unknown token causes one retry after a read barrier.
+    /// Runs a query on the state machine with the sender's credentials. An unknown auth token causes one retry after a read barrier.
     pub async fn ask_about<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -94,8 +94,8 @@ impl<B: Backend> Gate<B> {
         self.retry_if_unknown_token(group, attempt).await
     }
 
-    /// Runs a query, and repeats it after a read barrier if the token is unknown.
-    /// Another node may have issued the auth token in an entry that this replica has not applied yet.
+    /// Runs a query, and repeats it after a read barrier if the sender's auth token is unknown. Another node may have issued the token in
+    /// an entry that this replica has not applied yet.
     pub(super) async fn retry_if_unknown_token<T, F: Future<Output = Result<T, Status>>>(
         &self,
         group: GroupId,

@@ -4,7 +4,8 @@
 //!
 //! A replica is *current* once it has caught up with its leader, after its start or after its state was replaced. Two checks recur:
 //! - `Gate::barrier` waits until the replica can serve a read. It returns the log index that the read must reflect.
-//! - `Backend::check_local` fails unless the replica has a readable state, however stale. It returns that index for a serializable read.
+//! - `Backend::check_local` fails unless the replica has a readable state, however stale. It returns the log index that a serializable
+//!   read must reflect.
 
 use std::time::Duration;
 
@@ -63,7 +64,7 @@ impl<B: Backend> Gate<B> {
         Ok(group)
     }
 
-    /// Waits until the replica has caught up after its start. Fails for a replica without a state.
+    /// Waits until the replica has caught up after its start. Fails if the replica has no readable state, or is no longer current.
     pub(crate) async fn await_current(&self, group: GroupId) -> Result<(), Status> {
         self.backend.catch_up(group).await?;
         self.check_still_current(group)

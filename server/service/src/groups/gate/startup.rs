@@ -1,4 +1,5 @@
-//! Delays client calls while a node that acts as an etcd member is starting. Such a node serves a single group.
+//! Delays client calls while a node that acts as an etcd member is starting. Such a node replaces one member of an etcd cluster, and
+//! serves a single group.
 //!
 //! The `Gate` is the entry point through which calls reach a group. Its `mode().member()` is `Some` only on such a node.
 //!

@@ -52,7 +52,7 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Refuses an unauthorised request before its group is charged.
-    /// A refusal is checked again after a read barrier (a wait until this replica has applied all committed entries), because the
+    /// A refused request is checked again after a read barrier (a wait until this replica has applied all committed entries), because the
     /// replica may lack the newest permissions.
     pub(super) async fn check_permission_before_charge(
         &self,
@@ -107,8 +107,8 @@ impl<B: Backend> Gate<B> {
             let cost = Cost::of_work(work);
             let unpaid = cost.beyond(paid);
             // `pay` waits for the rate limit and then charges, whereas `charge` does not wait. The request waits only if the unpaid
-            // cost is high. A further wait also requires that the estimate has more than doubled. If each small increase caused a
-            // wait, a growing group would delay the request for ever.
+            // cost is high. The request waits again only if its estimate has more than doubled since the last wait. If each small
+            // increase caused a wait, a growing group would delay the request for ever.
             if unpaid >= Cost::HEAVY && unpaid > paid {
                 permit.pay(unpaid).await?;
                 paid = cost;
