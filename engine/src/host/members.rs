@@ -85,7 +85,7 @@ impl<M: StateMachine> Host<M> {
         groups: Vec<(GroupId, Membership)>,
     ) -> Vec<(GroupId, BootstrapError)> {
         let ids: Vec<GroupId> = groups.iter().map(|(group, _)| *group).collect();
-        if !self.look_for_states(ids.clone()).await {
+        if !self.record_states_in_background(ids.clone()).await {
             let fence = self.inner.failure.fence();
             let error = fence.map_or(BootstrapError::Stopped, BootstrapError::Fenced);
             return ids.into_iter().map(|id| (id, error.clone())).collect();
@@ -101,7 +101,7 @@ impl<M: StateMachine> Host<M> {
     }
 
     /// Runs [`Inner::record_states`] on a thread that may block. Returns false if the node has failed or is stopping.
-    async fn look_for_states(&self, groups: Vec<GroupId>) -> bool {
+    async fn record_states_in_background(&self, groups: Vec<GroupId>) -> bool {
         let inner = Arc::clone(&self.inner);
         let record = move || {
             let recorded = catch_unwind(AssertUnwindSafe(|| inner.record_states(&groups)));

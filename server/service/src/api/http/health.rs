@@ -111,9 +111,9 @@ enum MetricsScope {
 /// a client must either be authenticated or select the group.
 fn metrics_scope<B: Backend>(gate: &Gate<B>, request: &Request) -> Result<MetricsScope, Status> {
     let (metadata, extensions) = (metadata_from_query(request)?, request.extensions());
-    // `named` returns the group that the port, the query or the host name selects.
+    // `requested_group` returns the group that the port, the query or the host name selects.
     let is_selected = gate
-        .named(&metadata, extensions)
+        .requested_group(&metadata, extensions)
         .is_ok_and(|group_ref| group_ref.is_some());
     let role_check = gate.check_role(extensions, Role::Read);
     let includes_node_series = role_check.is_ok() && extensions.get::<DedicatedPort>().is_none();
@@ -262,7 +262,8 @@ fn node_health_if_no_group<B: Backend>(
 ) -> Option<Result<(), Status>> {
     // The catalog is this node's copy of the cluster's metadata.
     let catalog = gate.backend().records().read();
-    let is_selected = gate.selects_group(&metadata_from_query(request).ok()?, request.extensions());
+    let is_selected =
+        gate.names_any_group(&metadata_from_query(request).ok()?, request.extensions());
     let default = gate
         .default_group()
         .ok()

@@ -6,7 +6,7 @@
 //! The main method is `authorise_group`:
 //! 1. `group_of_certificate` finds the group to which the certificate is restricted, if any (the *certified* group).
 //! 2. If there is none, the node's access rules must allow the client to access the keys of all groups.
-//! 3. `named` reads the group that the request itself selects, as a `GroupRef` (a name or an id). `find` resolves it to an id.
+//! 3. `requested_group` reads the group that the request itself selects, as a name or an id (`GroupRef`). `find` resolves it to an id.
 //! 4. `select_group` checks that both groups agree, or falls back to the default group.
 //!
 //! The methods belong to the `Gate`, through which every request of the etcd API reaches its group. The *records* are this node's
@@ -107,7 +107,7 @@ impl<B: Backend> Gate<B> {
         metadata: &MetadataMap,
         extensions: &Extensions,
     ) -> Result<SelectedGroup, Status> {
-        let named = self.named(metadata, extensions)?;
+        let named = self.requested_group(metadata, extensions)?;
         let named = named
             .map(|named| self.resolve_group_ref(named))
             .transpose()?;
@@ -149,15 +149,15 @@ impl<B: Backend> Gate<B> {
     }
 
     /// Whether a request or its client's certificate names a group, even an invalid one.
-    pub(crate) fn selects_group(&self, metadata: &MetadataMap, extensions: &Extensions) -> bool {
-        !matches!(self.named(metadata, extensions), Ok(None))
+    pub(crate) fn names_any_group(&self, metadata: &MetadataMap, extensions: &Extensions) -> bool {
+        !matches!(self.requested_group(metadata, extensions), Ok(None))
             || !matches!(self.certified(extensions), Ok(None))
     }
 
     /// Returns the group that a request selects by its port, its metadata or its host name.
     ///
     /// On a port that serves one group, the host name selects nothing.
-    pub(crate) fn named(
+    pub(crate) fn requested_group(
         &self,
         metadata: &MetadataMap,
         extensions: &Extensions,
@@ -206,7 +206,7 @@ impl<B: Backend> Gate<B> {
         extensions: &Extensions,
     ) -> Result<Vec<GroupRef>, Status> {
         let mut group_refs = self.group_refs_in_certificate(extensions)?;
-        group_refs.extend(self.named(metadata, extensions)?);
+        group_refs.extend(self.requested_group(metadata, extensions)?);
         if group_refs.is_empty() {
             group_refs.push(self.default_group()?);
         }

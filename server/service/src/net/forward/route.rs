@@ -70,15 +70,15 @@ impl Forwarder {
         let gate = &self.node.gate;
         let metadata = metadata_from_query(request).ok()?;
         let extensions = request.extensions();
-        let selects_group = gate.selects_group(&metadata, extensions);
+        let names_any_group = gate.names_any_group(&metadata, extensions);
         // Without a group, `/metrics` describes this node, while a health page describes the default group.
-        if !selects_group && path == "/metrics" {
+        if !names_any_group && path == "/metrics" {
             return None;
         }
         let local_lookup = gate.group_of_page(&metadata, extensions);
         match self.route_to_group(local_lookup, &metadata, extensions, Method::non_grpc())? {
             // A page that selects no group is served here if the catalog does not know the default group.
-            ForwardTarget::UnknownGroup if !selects_group => None,
+            ForwardTarget::UnknownGroup if !names_any_group => None,
             target => Some(target),
         }
     }
