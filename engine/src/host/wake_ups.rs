@@ -1,11 +1,11 @@
 //! Keeps the wake-up messages that did not fit into the full inbox (input queue) of a shard (an event loop), until the shard's next tick.
 //!
-//! The replicas of an idle group sleep: they exchange no heartbeats and start no elections. A wake-up message ends that state.
+//! The replicas of an idle group *quiesce*: they exchange no heartbeats and start no elections. A wake-up message ends that state.
 //! Raft repeats all other messages, but a wake-up is sent only once, so it must not be dropped. A dropped wake-up would allow this:
 //!
-//! 1. A leader tells its followers to sleep.
+//! 1. A leader tells its followers to quiesce.
 //! 2. The leader steps down and sends a wake-up, which one follower drops because its inbox is full.
-//! 3. That follower stays asleep although it has no leader.
+//! 3. That follower stays quiesced although it has no leader.
 
 use std::collections::BTreeMap;
 

@@ -72,7 +72,7 @@ impl Group {
         }
     }
 
-    /// Campaigns if this replica may lead, and forgets the silent leader (Raft §5.2).
+    /// Tries to campaign if this replica may lead, and forgets the silent leader (Raft §5.2).
     pub(super) fn on_election_timeout(&mut self) {
         if self.may_lead() {
             self.election.elapsed = 0;
@@ -86,9 +86,10 @@ impl Group {
             }
             self.campaign();
         }
-        // A campaign clears the leader. A replica that has not started one must forget its leader too, for two reasons:
-        // - `elapsed` has been reset even without a campaign. That looks like recent contact with the leader, so the replica would
-        //   refuse to vote for other candidates.
+        // A campaign clears `self.leader`. No campaign has started if this replica may not lead, or if `campaign` has declined, for
+        // example because the disk hangs. The replica is then still a follower, and must forget its leader here, for two reasons:
+        // - If `campaign` has declined, `elapsed` has been reset above. With a known leader, that looks like recent contact, so the
+        //   replica would refuse to vote for other candidates.
         // - An operator cannot recover a lost quorum on a replica that still names a leader.
         if matches!(self.role, Role::Follower) && self.leader.is_some() {
             self.set_leader(None);
@@ -161,8 +162,9 @@ impl Group {
         let mut candidates: Vec<NodeId> = voters
             .filter(|&id| id != leader && self.configuration.may_lead(id))
             .collect();
-        // The failed node's groups should spread over the other voters. With three possible leaders, the ids of its groups are three
-        // apart: 3, 6 and 9. The division makes them consecutive, so they choose the first candidate round-robin.
+        // The groups that the failed node has led should spread over the other voters. A group's preferred leader is chosen by the group
+        // id modulo the number of possible leaders. With three possible leaders, one node therefore leads groups such as 3, 6 and 9.
+        // Dividing by three gives the consecutive numbers 1, 2 and 3, so these groups choose their first candidate round-robin.
         let possible_leaders = candidates.len() + 1; // including the leader that is down
         let rotation = self.id.0 as usize / possible_leaders;
         let first_position = rotation.checked_rem(candidates.len()).unwrap_or(0);
@@ -181,8 +183,8 @@ impl Group {
     /// - Asking the group to record the id of this node's data directory (its incarnation).
     /// - Announcing the version of commands that this node supports.
     pub(crate) fn can_skip_ticks(&self, ticks: u32) -> bool {
-        // A follower that has woken needs each tick while it still watches for its leader's silence (`quiescence.leader`). That ends
-        // with the leader's next message, or when the election timer restarts.
+        // A follower that has left quiescence checks at each tick whether its leader's node is silent, so it cannot skip ticks yet. The
+        // checks end when `quiescence.leader` is cleared: at the leader's next message, or when the election timer restarts.
         let is_awake = self.quiescence.remaining_ticks == 0 && self.quiescence.leader.is_none();
         let has_recent_leader = self.leader.is_some() && self.election.leaderless_ticks < ticks;
         let would_time_out = self.election.elapsed.saturating_add(ticks) >= self.election.timeout;

@@ -75,6 +75,7 @@ pub(super) struct LeaderBalance {
     round: u64,
     /// The last round in which the counts, or the set of groups that may be offered, have changed.
     last_change_round: u64,
+    /// Keeps this node from requesting or accepting leaderships for a while after an unplanned election has deposed it.
     pub probation: Probation,
 }
 

@@ -10,12 +10,16 @@
 //! leader records the incarnation of each member with a configuration change. From then on, each replica counts only that
 //! incarnation's responses, and votes only for that incarnation. Incarnation 0 means that a node has none, and disables the checks.
 //!
-//! A replica is **uncounted** if its group has recorded another incarnation of its node. Its votes and acknowledgements do not count.
-//! The replica can find that record in its own applied membership, or in a membership that a peer reports. Either one stops its campaigns
-//! and restricts its votes. Only a peer's report also puts it into `Phase::Uncounted`, in which it stops serving and joins again.
+//! A replica is **uncounted** if its group has recorded another incarnation of its node. Peers that have applied that record ignore the
+//! replica's votes and acknowledgements. A candidate with an older configuration would still count its vote, so a replica that knows of
+//! the record restricts itself:
 //!
-//! The protection has a known gap: until a replica has applied that configuration change, it accepts a wiped node as the original
-//! member. `docs/internals/membership.md` lists the cases.
+//! - If the record is in its own applied membership, the replica does not campaign. It votes only for a candidate with a newer
+//!   configuration.
+//! - If a peer reports the record, the same two rules apply. The replica also stops serving, and joins the group again.
+//!
+//! The protection has a known gap: until a replica has applied the record of a member's incarnation, it accepts a wiped node as
+//! that member. `docs/internals/membership.md` lists the cases.
 //!
 //! This file has the queries about incarnations. The submodules are:
 //!
@@ -73,9 +77,11 @@ impl Group {
             .copied()
     }
 
-    /// Whether this replica's incarnation may vote for the candidate. Only an uncounted replica is restricted. The candidate must then
-    /// have applied a newer configuration than the one that records the other incarnation. The group may have added this node again in
-    /// that newer configuration.
+    /// Whether this replica's incarnation may vote for the candidate. The result is true unless the replica knows that it is uncounted.
+    ///
+    /// An uncounted replica votes only if the candidate's configuration is newer than the one that records the other incarnation:
+    /// - A candidate with an older configuration may lack the record, and would then count the vote as the original member's.
+    /// - A candidate with a newer configuration may need the vote, because the group may have added this node again.
     ///
     /// `request.configuration` is the index of the candidate's last applied configuration change.
     pub(in crate::raft) fn own_incarnation_may_vote(&self, request: VoteRequest) -> bool {
@@ -94,9 +100,10 @@ impl Group {
         self.incarnation == 0 || recorded == Some(&self.incarnation)
     }
 
-    /// Whether this replica is uncounted: the applied membership, or one that a peer has reported, has another incarnation of this node.
+    /// Whether this replica knows that it is uncounted: its applied membership, or one that a peer has reported, records another
+    /// incarnation of this node.
     ///
-    /// `Phase::Uncounted` is narrower, because it requires the peer's report (`report_of_other_incarnation`).
+    /// The result can be true outside `Phase::Uncounted`, because a replica enters that phase only after a peer's report.
     pub(in crate::raft) fn group_has_other_incarnation(&self) -> bool {
         self.membership
             .has_other_incarnation(self.node, self.incarnation)

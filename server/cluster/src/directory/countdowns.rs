@@ -113,7 +113,7 @@ impl Directory {
         }
     }
 
-    /// Starts the purge countdown of a deleted group, and cancels that of a group in any other state.
+    /// Starts the purge countdown of a deleted group, and cancels the countdown of a group in any other state.
     pub(super) fn track_deletion(&mut self, group: &GroupRecord) {
         let (id, now) = (group.group_id, self.monotonic_now());
         if group.state() == State::Deleted {

@@ -4,13 +4,13 @@
 //! stale, so a changed record alone does not stop a group from serving under its former name.
 //!
 //! The group therefore commits the change to its own log, in an entry that is called a *fence*. After that entry, the group refuses
-//! calls under its former name. Until the fence is logged, the record lists the fence as `pending`, and the directory gives the name
+//! calls under its former name. Until the fence is committed, the record lists the fence as `pending`, and the directory gives the name
 //! to no other group.
 //!
 //! The fence of a group that is deleted, or that a restored group replaces, also *seals* it: the group then refuses all clients.
 //!
 //! ```text
-//! delete, rename, replace ─▶ the record reserves the name ─▶ the group's leader logs a fence, and reports ─▶ the name is free
+//! delete, rename, replace ─▶ the record reserves the name ─▶ the group's leader commits and reports a fence ─▶ the name is free
 //! ```
 
 use multiraft_proto::cluster::GroupRecord;
@@ -24,7 +24,7 @@ use crate::{Change, is_live, list, members};
 /// Whether a change of a group's record waits for the group's fence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fencing {
-    /// The change is complete only when the group has logged its fence.
+    /// The change is complete only when the group has committed its fence to its log.
     Logged,
     /// The change is complete at once (`--force`). A member that has not received the new record may keep serving.
     Forced,
@@ -76,7 +76,7 @@ impl Directory {
             return Ok(change);
         }
         let pending = new.pending.get_or_insert_default();
-        // A group that is live (not deleted) needs a quorum to log the fence. Its former name stays reserved until then.
+        // A group that is live (not deleted) needs a quorum to commit the fence. Its former name stays reserved until then.
         if changes_name_or_seal && is_live(old) {
             self.check_quorum(old)?;
             if !old.name.is_empty() && !pending.names.contains(&old.name) {
@@ -90,7 +90,7 @@ impl Directory {
         nodes.filter(|node| !self.is_up(*node)).collect()
     }
 
-    /// Fails if the group clearly has no quorum to log a fence.
+    /// Fails if the group clearly has no quorum to commit a fence.
     ///
     /// The record's `nodes` are the voters with data. Its `other_members` are learners and witnesses (voters without data). The record
     /// does not tell those two apart, so all `other_members` are assumed to vote and to be up.

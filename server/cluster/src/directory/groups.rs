@@ -86,7 +86,7 @@ fn merged_policy(old: Option<Policy>, new: Option<Policy>) -> Policy {
 }
 
 impl Directory {
-    /// Finds an ordinary group. Fails for the directory's own group, which operators may not change.
+    /// Finds a group by its name or id. Fails for the directory's own group, which operators may not change.
     pub(super) fn find_ordinary_group(&self, group: &str) -> Result<&GroupRecord, Status> {
         let record = self.catalog.find(group)?;
         if is_directory(record.group_id) {
@@ -153,7 +153,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Fails if a node or another group uses the port. A deleted group uses its port until it has logged its fence.
+    /// Fails if a node or another group uses the port. A deleted group uses its port until it has committed its fence.
     fn check_port(&self, port: u16, group: u32) -> Result<(), Status> {
         let taken_by = |owner: String| {
             Err(Status::already_exists(format!(
@@ -489,8 +489,8 @@ impl Directory {
 
     /// Deletes a group, so that it refuses all clients and frees its name. Succeeds if the group is already deleted.
     ///
-    /// An immediate deletion, or that of a group that is still being created, sets `pending.purges`. The purge then follows as soon as
-    /// the fence is committed.
+    /// `pending.purges` is set if the request is immediate (`--now`), or if the group is still being created. The purge then follows
+    /// as soon as the fence is committed.
     pub fn delete_group(&self, request: &DeleteGroupRequest) -> Result<Change, Status> {
         // A name that no live group has refers to the most recently deleted group with that name.
         let old = self.find_ordinary_group(&request.group).or_else(|status| {

@@ -18,7 +18,7 @@
 //! The challenge prevents this failure:
 //! 1. a node is cut off, and an operator recovers the group on it by mistake;
 //! 2. the real group replaces that node, and runs for months;
-//! 3. the node returns with a higher epoch, and the others delete their replicas.
+//! 3. the node returns with a higher epoch, and the members of the real group delete their replicas.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,6 +38,7 @@ const CHALLENGE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Rival {
     /// The nodes that are members in the rival history, but not in the record.
     nodes: BTreeSet<u32>,
+    /// When the rival first reported. `CHALLENGE_TIMEOUT` runs from this time.
     first_report_at: Duration,
 }
 

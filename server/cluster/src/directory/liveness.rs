@@ -15,7 +15,7 @@
 //! memory, so a new leader counts them from zero.
 //!
 //! A *mass failure* is the failure of many nodes of one *cell* (a set of nodes that share groups), for example of a whole zone. When
-//! one of those nodes returns, the others get another `--dead-after` to follow it before they count as dead.
+//! one of those nodes returns, the others get another `--dead-after` to return too, before they count as dead.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -236,7 +236,7 @@ impl Directory {
             let planner_node = planner::Node {
                 capacity_bytes: report.map_or(0, |report| report.capacity_bytes),
                 used_bytes: report.map_or(0, |report| report.used_bytes),
-                // The predecessor is an earlier node that had the same address.
+                // The predecessor is another node with the same address, which is down and still has replicas.
                 predecessor: down_node_at_address_of(node).filter(|down_id| *down_id != id),
                 is_confirmed_down: node.is_confirmed_down || replaced_nodes.contains(&id),
                 ..to_planner_node(node, self.health(id), self.catalog.replicas(id))

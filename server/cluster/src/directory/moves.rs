@@ -172,7 +172,8 @@ impl Directory {
         let due_groups: Vec<u32> = due.map(|(group, _)| *group).collect();
         for group in due_groups {
             self.stalled_moves.remove(&group);
-            // The update passes the committed record to the planner. For a group in `changed`, the planner already has a newer one.
+            // `update_planner_group` passes the committed record to the planner. A group in `changed` is skipped, because the planner
+            // already has a newer record of it.
             if !changed.contains_key(&group) {
                 self.update_planner_group(group);
             }
@@ -251,7 +252,7 @@ impl Directory {
             is_essential: is_directory(id),
         };
         self.planner.set_group(id, planner_group);
-        // A restore imports its data into a new group, and waits until that group has all its voters. Such an *awaited* group gets
+        // A restore imports its data into a new group, and waits until that group has enough voters. Such an *awaited* group gets
         // its moves even while the planner is paused.
         self.planner.set_awaited(id, is_import(group));
     }

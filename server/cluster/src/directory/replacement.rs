@@ -5,9 +5,11 @@
 //!
 //! 1. It records the new group, the *import*, under the name `restoring-ID`. The old group is the import's `predecessor`.
 //! 2. One node, the *importer*, receives the data. Further nodes join until the import has a majority of its planned voters.
-//! 3. The import becomes the old group's `successor`. This *seals* the old group: it must refuse all clients.
-//! 4. The old group commits an entry to its own log that makes the seal take effect. That entry is called a *fence*.
+//! 3. The old group's record names the import as its `successor`. This *seals* the old group, which must refuse all clients.
+//! 4. The old group commits a *fence*, which makes the seal take effect.
 //! 5. One transaction, the *swap*, deletes the old group and gives its tenant to the import.
+//!
+//! A fence is an entry in a group's own log that makes a change of the group's record take effect, such as a seal or a new name.
 //!
 //! The client sends two requests: one for step 1, and one for step 3. A forced replacement (`Fencing::Forced`) skips steps 3 and 4:
 //! its second request performs step 5 at once. A normal replacement (`Fencing::Logged`) waits for the fence.
@@ -34,6 +36,8 @@ fn is_import_for(group: &GroupRecord, old: &GroupRecord) -> bool {
 }
 
 /// Whether a group is an import: it receives or holds the data of a backup, and has not taken over its tenant yet.
+///
+/// A deleted group is no import, and neither is one that is itself being replaced. `is_sealed` is true in both cases.
 pub fn is_import(group: &GroupRecord) -> bool {
     group.predecessor != 0 && !is_sealed(group) && group.name == import_name(group.group_id)
 }
@@ -51,7 +55,7 @@ pub(super) fn with_tenant_of(source: &GroupRecord, import: &GroupRecord) -> Grou
         labels: source.labels.clone(),
         policy: source.policy,
         authorities: source.authorities.clone(),
-        // `pending` makes a group commit a fence. The import's fence records its new name in its own log.
+        // `pending` asks a group to commit a fence. This fence makes the import's new name take effect.
         pending: Some(import.pending.clone().unwrap_or_default()),
         ..import.clone()
     }
@@ -92,7 +96,8 @@ impl Directory {
         }
     }
 
-    /// Fails unless the import is active and has a quorum of its voters. The planner adds the other voters later.
+    /// Fails unless the import is active and has a majority of its planned voters. The planner, which places replicas, adds the other
+    /// voters later.
     pub(super) fn check_import_quorum(&self, import: &GroupRecord) -> Result<(), Status> {
         let needed = import_quorum(import.voters, self.active_nodes().count());
         if import.state() != State::Active || import.nodes.len() < needed {
@@ -116,7 +121,7 @@ impl Directory {
         ))
     }
 
-    /// Creates the record of an import for `old`. Unless the replacement is forced, `old` needs a quorum to log its seal later.
+    /// Creates the record of an import for `old`. Unless the replacement is forced, `old` needs a quorum to commit its fence later.
     fn prepare_import(
         &self,
         old: &GroupRecord,
@@ -208,11 +213,11 @@ impl Directory {
         Ok(change)
     }
 
-    /// Completes one replacement whose old group has logged its seal (step 5). The leader's periodic tick calls this. The swap of the
-    /// two groups is a separate change, so that it is written in one transaction.
+    /// Completes one replacement whose old group has committed its fence (step 5). The periodic tick of the directory's leader calls
+    /// this. The swap is returned as a `Change` of its own, so that both records are written in one transaction.
     pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
-        // A sighting is a report from a group's leader. `is_credible` rejects an outdated report, such as one from a leader that an
-        // operator has excluded from the group after a loss of quorum.
+        // A sighting is a report from a group's leader, and `is_fenced` says that the group has committed its fence. `is_credible`
+        // rejects an outdated report, such as one from a leader that an operator has excluded from the group after a loss of quorum.
         let group_with_logged_seal = |sighting: &Sighting| {
             let old = self.catalog.group(sighting.group_id)?;
             let is_being_replaced = old.successor != 0 && is_live(old);

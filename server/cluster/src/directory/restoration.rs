@@ -163,7 +163,7 @@ impl Directory {
                 "group {} has not logged its deletion: start its nodes, or repeat the deletion with --force",
                 group.group_id
             ))),
-            // The request names a tenant of this directory, but the directory has not allocated that id yet. A later group would get
+            // The request names a tenant of this directory, but no group has had that tenant id yet. A later group could get
             // the id, and would then accept this tenant's certificates.
             None if wanted.tenant_directory_id == 0 => Err(Status::not_found(format!(
                 "this directory never had tenant {}",

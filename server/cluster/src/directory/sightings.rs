@@ -85,8 +85,8 @@ impl Directory {
             return record_for_adoption(sighting);
         };
         let old = &old.clone();
-        // Only a credible report is applied. If another report shows a rival history, the voters in the record are asked to prove their
-        // quorum by committing an entry.
+        // Only a credible report is applied. If a report that is not credible shows a rival history, the voters in the record are
+        // asked to prove their quorum by committing an entry.
         if !self.is_credible(old, sighting) {
             return self.challenge_recorded_voters(old, sighting);
         }
@@ -123,7 +123,7 @@ impl Directory {
             progress.percent = sighting.percent;
             progress.waits_for.clone_from(&sighting.waits_for);
         }
-        // A *fence* is an entry in the group's own log that announces its rename or deletion. The record lists the fence as pending
+        // A *fence* is an entry in the group's own log that makes a rename or deletion take effect. The record lists the fence as pending
         // until a report confirms that the entry is committed (`is_fenced`).
         //
         // A restore from a backup also uses a fence, to close the old group to clients before the restored group (`successor`) replaces

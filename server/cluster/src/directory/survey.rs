@@ -31,7 +31,7 @@ impl Directory {
         let mut survey = self.catalog.survey();
         for node in &mut survey.nodes {
             let id = node.record.as_ref().map_or(0, |record| record.node_id);
-            // The planner rates a node by how long it has not reported: `Up`, `Late`, `Silent`, `Absent`, then `Dead`.
+            // `health` rates a node by how long it has not reported: `Up`, `Late`, `Silent`, `Absent`, then `Dead`.
             node.set_health(match (self.health(id), self.last_report(id)) {
                 (Health::Late, None) => DisplayedHealth::Unknown,
                 // A node with a failed disk is shown as silent, so that a restore does not send its data there.

@@ -5,11 +5,11 @@
 //! that stays unfit for `--dead-after` has *failed*. The planner, which places the replicas, then replaces that voter, provided that
 //! another voter of the group works.
 //!
-//! For ten minutes afterwards, the planner places no replica of the group on that node. The target node of a stalled replica move is
-//! avoided in the same way, so it is tracked here like a failed voter.
+//! For ten minutes after the last report of a failed voter, the planner places no replica of the group on that voter's node. The target
+//! node of a stalled replica move is avoided in the same way, so it is tracked here like a failed voter.
 //!
-//! A report cannot arrive if the unreachable voter is on the same node as the directory's leader. That case is handled outside this
-//! module: the group's leader transfers its leadership to a voter that reaches both nodes.
+//! A group's leader cannot report an unreachable voter that is on the same node as the directory's leader. That case is handled
+//! outside this module: the group's leader transfers its leadership to a voter that reaches both nodes.
 
 use std::time::Duration;
 

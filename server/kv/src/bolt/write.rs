@@ -69,7 +69,7 @@ pub(crate) fn write(
 
 fn meta_page(layout: Layout, transaction: u64) -> Vec<u8> {
     let mut page = page_header(transaction, KIND_META, 0, 0).to_vec();
-    let page_bytes = u32::try_from(PAGE_BYTES).expect("it is small");
+    let page_bytes = u32::try_from(PAGE_BYTES).expect("the page size fits in 32 bits");
     // The zero is the flags field.
     for number in [MAGIC, VERSION, page_bytes, 0] {
         page.extend(number.to_le_bytes());
@@ -145,8 +145,10 @@ impl<'a> Buckets<'a> {
     fn put(&mut self, page: &Page) -> io::Result<u64> {
         let id = self.next;
         let pages = page.bytes().div_ceil(PAGE_BYTES);
-        let overflow = u32::try_from(pages - 1).expect("a row is shorter");
-        let count = u16::try_from(page.elements.len()).expect("a page has room for fewer");
+        let overflow =
+            u32::try_from(pages - 1).expect("a page spans fewer than 2^32 overflow pages");
+        let count =
+            u16::try_from(page.elements.len()).expect("a page has fewer than 2^16 elements");
         self.out
             .write_all(&page_header(id, page.kind, count, overflow))?;
         self.out.write_all(&page.element_headers())?;
@@ -292,7 +294,7 @@ impl Page {
 
     /// Encodes the element headers.
     fn element_headers(&self) -> Vec<u8> {
-        let to_u32 = |length: usize| u32::try_from(length).expect("a row is shorter");
+        let to_u32 = |length: usize| u32::try_from(length).expect("a page is smaller than 4 GiB");
         let mut bytes = Vec::with_capacity(self.elements.len() * ELEMENT_BYTES);
         let mut offset = self.elements.len() * ELEMENT_BYTES;
         for element in &self.elements {

@@ -204,8 +204,8 @@ impl Shipper {
         done.await.unwrap_or(Err(Error::Closed))
     }
 
-    /// Deletes an upload whose group was purged meanwhile. The upload would otherwise undo the command
-    /// `backup forget`, which erases a purged group's backup.
+    /// Deletes an upload if its group was *purged* meanwhile, which means that the group was deleted and its data erased for good. The
+    /// upload would otherwise undo the command `backup forget`, which erases a purged group's backup.
     fn retract_if_purged(&self, archive: &Archive, shipment: &Shipment) -> Result<(), Error> {
         let (backend, group) = (self.node.gate.backend(), shipment.timeline.group);
         if backend.catalog().group(group).is_none_or(is_backed_up) {

@@ -69,7 +69,7 @@ impl Attempts {
 }
 
 impl Attempt<'_> {
-    /// Records that the call moves on to this member. The previous member counts as slow.
+    /// Records that the call moves on to this member. If that is another member, the previous one counts as slow.
     pub fn switch_to(&mut self, member: NodeId) {
         if member != self.member {
             self.sent_to_member_at = now();
@@ -90,7 +90,7 @@ impl Attempt<'_> {
 impl Drop for Attempt<'_> {
     fn drop(&mut self) {
         let (now, attempts) = (now(), self.attempts);
-        // The member counts as slow, whether or not the call has succeeded.
+        // A member that has had the call for `LONG_WAIT` counts as slow, whether or not the call has succeeded.
         if now >= self.sent_to_member_at + LONG_WAIT {
             attempts.update_calls(|calls| calls.on_slow(now, self.group, self.member));
         }

@@ -54,12 +54,12 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
         // This call runs one step of the state machine, which queues its actions in `monitor.stepper`.
         let verdicts = node.evaluate_health();
         lost_file.update(&verdicts.lost_replicas);
-        // A nearly full disk keeps a reserve of space for deletions. A group may also use that reserve if its quorum depends on a voter
-        // with a full disk. The step's results (`verdicts`) list those groups. The list is passed to the disk space accounting of the
-        // Raft log and of the key-value store.
-        let groups_using_reserve = Arc::clone(&verdicts.needing_reserve);
+        // When this node's disk is nearly full, the remaining space is a reserve for deletions. A group may also use this node's reserve
+        // if each of its quorums includes a voter with a full disk, because the group could otherwise commit nothing. The Raft log and
+        // the key-value store each have an account of disk space, and both accounts must know these *dependent* groups.
+        let dependent_groups = Arc::clone(&verdicts.needing_reserve);
         for account in [node.log.account(), node.host.machine().account()] {
-            account.set_dependent_groups(Arc::clone(&groups_using_reserve));
+            account.set_dependent_groups(Arc::clone(&dependent_groups));
         }
         let actions = std::mem::take(&mut monitor.stepper.lock().actions);
         for action in actions {
@@ -73,20 +73,24 @@ pub(crate) async fn run(node: NodeParts, service: HealthReporter) {
                 Action::ReadReplicationProgress(scope) => {
                     drop(tasks.spawn_boxed(read_replication_progress(node.clone(), scope)));
                 }
+                // Test whether this node's replica of the group keeps up with its leader.
                 Action::TestFollower(group) => {
                     drop(tasks.spawn_boxed(test_read_index(node.clone(), group)));
                 }
+                // List the groups that this node follows, and on which clients have open streams, such as watches.
                 Action::ListWatchedFollowers => {
                     drop(tasks.spawn_boxed(list_watched_followers(node.clone())));
                 }
-                // Stop or resume requesting leaderships, or transfer all of them.
+                // Change this node's part in leading groups: stop asking for leaderships, ask for them again, or transfer all of them to
+                // peers.
                 Action::Shift(shift) => host_driver.shift(shift).await,
                 Action::Transfer(group, successor) => {
                     node.host.transfer_leadership(group, successor);
                 }
-                // Reject the new entries of these groups, to save disk space.
+                // Make the local replicas of these groups reject new log entries, to save disk space. The set replaces the previous one.
                 Action::Decline(groups) => node.host.decline_entries(&groups),
-                // Report these replicas as ready, although no leader has confirmed their membership yet.
+                // A new replica's `member_ready` event is normally withheld until a leader confirms its membership. The local replicas of
+                // these groups have waited too long for a leader, so their events are published now.
                 Action::Announce(groups) => node.events.announce(&groups),
                 Action::Log(change) => host_driver.report(&change).await,
             }
@@ -151,9 +155,10 @@ async fn test_read_index(node: NodeParts, group: GroupId) -> Input {
     }
 }
 
-/// Lists the followers that have open client streams, and that may lack entries or have not applied them.
+/// Lists the groups whose local replica is not the leader, has open client streams, and may be behind.
 async fn list_watched_followers(node: NodeParts) -> Input {
     let summaries = node.host.survey(&[]).await.into_iter();
+    // A quiesced replica (`is_resting`) belongs to an idle group, so it is behind only if it has entries left to apply.
     let active = summaries.filter(|summary| !summary.is_resting || summary.unapplied > 0);
     let followers = active.filter(|summary| summary.leader != Some(node.about.node));
     let groups = followers.map(|summary| summary.group);
@@ -165,13 +170,14 @@ async fn list_watched_followers(node: NodeParts) -> Input {
     )
 }
 
-/// Reads the followers' progress in the groups that this node leads: in all of them, or in those with a lagging follower.
+/// Reads how far the peers have replicated the groups that this node leads. `scope` selects all of those groups, or only the ones in
+/// which a peer lags.
 async fn read_replication_progress(node: NodeParts, scope: Scope) -> Input {
     let groups = match scope {
         Scope::All => node.events.led(),
         Scope::Lagging => {
             let peers: Vec<_> = node.transport.peers().into_keys().collect();
-            // `survey` summarises each local group. A summary's `lag` is above 0 if a follower is behind.
+            // `survey` summarises each local group. A summary's `lag` is above 0 if a peer's replica is behind.
             let summaries = node.host.survey(&peers).await.into_iter();
             summaries
                 .filter(|summary| summary.lag > 0)

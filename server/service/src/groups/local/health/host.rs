@@ -39,7 +39,7 @@ pub(crate) fn observe_disk(host: &Host<KvMachine>, log_has_space: impl FnOnce() 
         Pace::Normal
     };
     Disk {
-        // The host is "fenced" once its log or its state machine has failed.
+        // The host is "fenced" once its log or its key-value store has failed.
         has_failed: host.metrics().fenced.get() != 0,
         free_space,
         pace,
@@ -66,8 +66,8 @@ impl HostDriver {
         }
     }
 
-    /// Makes the state machine measure the free space, which `observe_disk` then reads. The previous measurement stays in use while
-    /// the file system hangs.
+    /// Makes the key-value store measure the free space, which `observe_disk` then reads. The previous measurement stays in use while the
+    /// file system hangs.
     pub async fn measure(&self) {
         let machine = Arc::clone(self.host.machine());
         self.free_space_probe

@@ -1,7 +1,8 @@
-//! Stores the groups whose replicas this node has lost, so that a restart does not make the node ready before their refill.
+//! Stores in a file which groups have lost their replica on this node. The node is not ready until those groups have replaced the lost
+//! voters, and the file preserves that condition across a restart.
 //!
-//! The cluster's records cannot show that: a group removes the lost voter before it adds a new one. An outdated file is harmless,
-//! because the health rules forget each group that has all its voters.
+//! The cluster's metadata cannot show the loss, because a group removes the lost voter before it adds a new one. An outdated file is
+//! harmless, because the health state machine ignores each listed group that has all its voters.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -22,16 +23,17 @@ struct Contents {
     groups: Vec<u32>,
 }
 
+/// The file that lists the groups with lost replicas. It is written in the background.
 pub(super) struct LostFile {
     path: PathBuf,
     /// The groups of the last write.
     groups: BTreeSet<GroupId>,
-    /// The last write, which may hang with the disk.
+    /// The task of the last write. It keeps running for as long as the disk hangs.
     write: Option<JoinHandle<()>>,
 }
 
 impl LostFile {
-    /// Reads the file, and also returns its groups. A missing or unreadable file has none.
+    /// Opens the file, and returns it with the groups that it lists. A missing or unreadable file lists none.
     pub fn open(data_dir: &Path) -> (Self, Vec<GroupId>) {
         let path = data_dir.join(FILE);
         let contents: Contents = checked_file::read(&path).unwrap_or_else(|error| {

@@ -94,6 +94,7 @@ impl Lookups for NodeParts {
     fn recorded_voters(&self, group: GroupId) -> Option<RecordedVoters> {
         let catalog = self.gate.backend().catalog();
         let record = catalog.group(group.0).filter(|record| is_live(record))?;
+        // A recovery of the directory creates a new group, and leaves the record of the former one behind.
         let is_former_directory = is_directory(group.0) && catalog.directory() != Some(record);
         let voters = record.nodes.iter().copied().filter_map(NodeId::new);
         (!is_former_directory).then(|| RecordedVoters {
@@ -132,8 +133,8 @@ impl HostBackend {
     pub(super) fn observe_replica(&self, group: GroupId) -> Replica {
         // The *standing* is the replica's phase between its creation and normal service.
         let (standing, leader) = self.events.standing_and_leader(group);
-        // The node is *fenced* after its log or its state machine has failed. A group is *sealed* once it is deleted, or has been
-        // recovered from a lost quorum without this node.
+        // The node is *fenced* after its log or its key-value store has failed. A replica is *sealed* once its group is deleted, or has
+        // been recovered from a lost quorum without this node.
         let has_stopped = self.host.metrics().fenced.get() != 0
             || self.records.is_sealed(group, self.node_info.node);
         Replica {
@@ -165,13 +166,13 @@ impl HostBackend {
     fn find_missing_replicas(&self) -> Arc<[GroupId]> {
         let node = self.node_info.node;
         let (local_groups, catalog) = (self.events.groups(), self.catalog());
-        // The directory has a group record too. Its recovery creates a new group and leaves the former record behind, so only the
-        // current directory counts.
+        // The directory has a group record too. A recovery of the directory creates a new group and leaves the former record behind,
+        // so only the current directory counts.
         let ordinary_groups = catalog
             .groups()
             .filter(|record| !is_directory(record.group_id));
         let expected = ordinary_groups.chain(catalog.directory()).filter(|record| {
-            // A new group can be active before its last initial member has created its replica.
+            // A new group can be active before each of its initial members (`founders`) has created a replica.
             let will_bootstrap = || {
                 record.founders.contains(&node.get())
                     && !self.events.has_left(GroupId(record.group_id))
