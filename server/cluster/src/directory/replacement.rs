@@ -218,7 +218,7 @@ impl Directory {
     pub(super) fn finish_sealed_replacement(&mut self) -> Option<Change> {
         // A sighting is a report from a group's leader, and `is_fenced` says that the group has committed its fence. `is_credible`
         // rejects an outdated report, such as one from a leader that an operator has excluded from the group after a loss of quorum.
-        let group_with_logged_seal = |sighting: &Sighting| {
+        let group_with_committed_fence = |sighting: &Sighting| {
             let old = self.catalog.group(sighting.group_id)?;
             let is_being_replaced = old.successor != 0 && is_live(old);
             (is_being_replaced && sighting.is_fenced && self.is_credible(old, sighting))
@@ -227,7 +227,7 @@ impl Directory {
         let old = self
             .sightings
             .values()
-            .find_map(group_with_logged_seal)?
+            .find_map(group_with_committed_fence)?
             .clone();
         self.sightings.remove(&old.group_id);
         let successor = self.catalog.group(old.successor);
