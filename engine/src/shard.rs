@@ -124,8 +124,8 @@ pub struct Shard<P, R> {
     left_groups: BTreeMap<GroupId, (HardState, Arc<Membership>)>,
     /// The `(group, write number)` pairs that the next turn reports to their cores as durable. `submit_batch` puts a pair here if its
     /// turn has no data to write, and no batch is in flight.
-    writes_without_batch: Vec<(GroupId, u64)>,
-    /// The snapshots that the next turn restores. Like `writes_without_batch`, they have no batch to wait for.
+    notifications_without_batch: Vec<(GroupId, u64)>,
+    /// The snapshots that the next turn restores. Like `notifications_without_batch`, they have no batch to wait for.
     installs_without_batch: Vec<(GroupId, Snapshot)>,
     /// The move of a group to another shard, if one is in progress.
     moving: Option<PendingMove<P, R>>,
@@ -158,7 +158,7 @@ impl<P, R> Shard<P, R> {
             removing: BTreeMap::new(),
             orphan_snapshots: BTreeMap::new(),
             left_groups: BTreeMap::new(),
-            writes_without_batch: Vec::new(),
+            notifications_without_batch: Vec::new(),
             installs_without_batch: Vec::new(),
             moving: None,
             moved_groups: BTreeMap::new(),
@@ -188,7 +188,7 @@ impl<P, R> Shard<P, R> {
     pub fn turn(&mut self, inbox: impl IntoIterator<Item = ShardInput<P, R>>) -> TurnEffects<P, R> {
         self.turn.begin();
         self.start_scheduled_removals();
-        for (group, number) in std::mem::take(&mut self.writes_without_batch) {
+        for (group, number) in std::mem::take(&mut self.notifications_without_batch) {
             self.step(group, Input::Durable(number));
         }
         for (group, snapshot) in std::mem::take(&mut self.installs_without_batch) {

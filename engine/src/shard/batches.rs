@@ -67,7 +67,7 @@ impl<P, R> Shard<P, R> {
                 ..GroupWrite::new(group)
             });
         }
-        let mut writes = MergedWrites::new(meta_writes);
+        let mut log_data = MergedWrites::new(meta_writes);
         for group in std::mem::take(&mut self.turn.dirty) {
             // `Step::Visit` carries no input. It only makes the shard collect the replica's effects.
             self.queue.push(group, Step::Visit);
@@ -77,20 +77,20 @@ impl<P, R> Shard<P, R> {
         let visits = self.queue.max_visits();
         let is_large = visits >= LARGE_TURN_VISITS;
         if is_large {
-            writes.all.reserve(visits);
+            log_data.all.reserve(visits);
             batch.messages.reserve(visits);
             self.turn.out.send.reserve(2 * visits);
             self.turn.out.apply.reserve(visits);
         }
         self.run_queue(|replica, turn| {
             if is_large {
-                prefetch::next_pushes(&writes.all);
+                prefetch::next_pushes(&log_data.all);
                 prefetch::next_pushes(&batch.messages);
                 prefetch::next_pushes(&turn.out.send);
                 prefetch::next_pushes(&turn.out.apply);
             }
             if turn.fatal_error.is_none() {
-                replica.collect_effects(turn, &mut batch, &mut writes);
+                replica.collect_effects(turn, &mut batch, &mut log_data);
                 // A replica normally finds out at its next input that its write is durable. If work waits for the write, this call
                 // adds the replica to the `writes` of that write's batch, so that `on_durable` notifies it at once.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
@@ -98,26 +98,26 @@ impl<P, R> Shard<P, R> {
         });
         self.in_flight = in_flight;
         batch.replies.append(&mut self.repeated_bootstraps);
-        self.submit_batch(batch, writes.all);
+        self.submit_batch(batch, log_data.all);
     }
 
-    /// Submits the turn's `writes` (the data for the log), and decides when the waiting work in `batch` is released:
+    /// Submits the turn's `log_data`, and decides when the waiting work in `batch` is released:
     ///
     /// - If there are writes, the work waits until they are durable.
     /// - Otherwise, it waits for the newest batch in flight.
     /// - If no batch is in flight either, messages and replies are released at once, and the rest in the next turn.
-    fn submit_batch(&mut self, mut batch: BatchInFlight, writes: Vec<GroupWrite>) {
+    fn submit_batch(&mut self, mut batch: BatchInFlight, log_data: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
-        if !writes.is_empty() {
+        if !log_data.is_empty() {
             // `log_writers` records which groups write, so that `pacing` can delay a busy group's proposals while others compete.
-            self.turn.supervision.log_writers.on_batch(&writes);
+            self.turn.supervision.log_writers.on_batch(&log_data);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
             self.in_flight.push_back(batch);
             out.write = Some(WriteBatch {
                 shard: self.id,
                 ticket: self.ticket,
-                writes,
+                writes: log_data,
             });
             return;
         }
@@ -128,7 +128,7 @@ impl<P, R> Shard<P, R> {
             newest.installs.append(&mut batch.installs);
         } else {
             out.wants_turn |= !batch.writes.is_empty() || !batch.installs.is_empty();
-            self.writes_without_batch.append(&mut batch.writes);
+            self.notifications_without_batch.append(&mut batch.writes);
             self.installs_without_batch = batch.installs;
             out.send.append(&mut batch.messages);
             let replies = batch.replies.into_iter();

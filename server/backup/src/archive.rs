@@ -18,7 +18,7 @@ use crate::bucket::{Bucket, Download, Upload};
 use crate::error::{Error, invalid};
 use crate::name::{GROUPS, Listed, Name, RECORDS, RecordsName, group_folder};
 use crate::object::{self, Body, Header, Opened};
-use crate::plan::parts;
+use crate::plan::split_by_reachability;
 use crate::time::Time;
 
 /// The number of copies that are uploaded of each version of the directory's records.
@@ -73,9 +73,9 @@ impl Archive {
     /// uploaded are omitted.
     pub fn pieces(&self, group: u32) -> Result<Vec<Listed>, Error> {
         let (objects, mut pieces) = (self.list(&group_folder(group), None)?, Vec::new());
-        // `parts` splits the listing into runs of objects. A run is *detached* if its slices continue no listed base. The header of its
-        // last slice tells whether that base was lost or never uploaded.
-        for (is_detached, part) in parts(&objects) {
+        // `split_by_reachability` splits the listing into parts. A part is *detached* if its slices continue no listed base. The
+        // header of its last slice tells whether that base was lost or never uploaded.
+        for (is_detached, part) in split_by_reachability(&objects) {
             if is_detached {
                 match self.header(&part[part.len() - 1]) {
                     // The base was still uploading when the slice was written, so its absence is no damage. The slices are omitted.

@@ -157,7 +157,7 @@ pub(crate) fn chain(objects: &[Listed]) -> impl Iterator<Item = &Listed> {
 ///
 /// A slice is *detached* if no base leads to it, because a hole precedes it or its base is missing. The objects of one part are either
 /// all detached, or all reachable from a base.
-pub(crate) fn parts(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
+pub(crate) fn split_by_reachability(history: &[Listed]) -> impl Iterator<Item = (bool, &[Listed])> {
     lines(history).flat_map(|mut line| {
         // The last revision that is reachable from a base.
         let mut reached: Option<i64> = None;
@@ -387,10 +387,10 @@ fn revision_at(
         .last()
         .map(|object| Moment::end_of(object.name));
     let next = line.get(ended_count);
-    // `lacks_marks` means that some marks were dropped, so the group may have changed between two of the remaining ones.
+    // `has_dropped_marks` means that some marks were dropped, so the group may have changed between two of the remaining ones.
     let Header {
         mut marks,
-        is_thinned: mut lacks_marks,
+        is_thinned: mut has_dropped_marks,
         ..
     } = next.map(header).transpose()?.unwrap_or_default();
     if let Some(next) = next {
@@ -399,7 +399,7 @@ fn revision_at(
             marks.clear();
         }
         // Marks whose times are out of order are dropped too.
-        lacks_marks |=
+        has_dropped_marks |=
             dates::remove_disordered_marks(&mut marks, line[..ended_count].last(), next.name.time);
     }
     // Source 1: a mark whose revision is beyond the previous object's end.
@@ -417,7 +417,7 @@ fn revision_at(
         let has_final_revision = next.is_some_and(|next| next.name.revision == mark.revision);
         // If marks were dropped, the group may have changed between this mark and `time`. The mark is still exact if it has the
         // object's last revision, or lies within `PRECISION` of `time`.
-        if lacks_marks && !has_final_revision && time.minus(PRECISION) > moment.time {
+        if has_dropped_marks && !has_final_revision && time.minus(PRECISION) > moment.time {
             return Ok(TimeLookup::Approximate {
                 moment,
                 ended_count,
@@ -447,7 +447,7 @@ fn revision_at(
     if is_contiguous
         && has_changed
         && !was_idle
-        && (last_reached_mark.is_none() || lacks_marks)
+        && (last_reached_mark.is_none() || has_dropped_marks)
         && time.minus(PRECISION) > previous_end.time
     {
         return Ok(TimeLookup::Approximate {

@@ -23,7 +23,7 @@ use crate::archive::Archive;
 use crate::error::{Error, invalid};
 use crate::heartbeat::Heartbeats;
 use crate::name::Listed;
-use crate::plan::{self, Moment, Plan, Point, chain_end, lines, parts, runs};
+use crate::plan::{self, Moment, Plan, Point, chain_end, lines, runs, split_by_reachability};
 use crate::time::Time;
 
 /// The number of objects whose downloads start ahead of the reader. A chain may have thousands of small slices.
@@ -238,9 +238,9 @@ impl Archive {
                 .and_then(|retention| retention.anchor(objects, last.timeline, self.bucket.now()));
             let kept_lines =
                 lines(&objects[oldest_kept_base.unwrap_or(0)..]).filter(|_| extent == Extent::All);
-            // `parts` splits a line into stretches that continue a base, and "detached" stretches that do not. A line whose first
-            // part is detached has lost its oldest base.
-            let first_parts = kept_lines.filter_map(|line| parts(line).next());
+            // `split_by_reachability` splits a line into parts that continue a base, and "detached" parts that do not. A line whose
+            // first part is detached has lost its oldest base.
+            let first_parts = kept_lines.filter_map(|line| split_by_reachability(line).next());
             for (_, part) in first_parts.filter(|(is_detached, _)| *is_detached) {
                 let lost = Moment::end_of(part[part.len() - 1].name);
                 verdict.errors.push(Error::NoOldBase { group, lost });
