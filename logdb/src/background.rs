@@ -3,15 +3,15 @@
 //! The log is a sequence of files, called *segments*. The writer appends *batches* of records to the newest one, the *active* segment.
 //! A record is *live* until a later one supersedes it. The thread drives two components:
 //! - The *compactor* frees the oldest segment. It first moves that segment's live records to the end of the log, which is a *rewrite*.
-//! - The *reserve* keeps a *pool* of preallocated files for future segments. It also has the signal on which the idle thread waits.
+//! - The *reserve* keeps a *pool* of preallocated files for future segments. It also has the signal that wakes this thread.
 //!
 //! The thread appends like any other user of the log: the records that it moves go into the next batch. It shares only the lock on
 //! the log's in-memory state with the writer, so a slow read of old records delays no append.
 //!
 //! A rewrite keeps the log within its size limit, but competes with appends for the disk. Two rules limit that cost:
-//! - The compactor starts late. If only the next segment would take the log over its limit, the rewrite waits until the active segment
-//!   is three quarters full. Many records are superseded meanwhile, and need not be moved. A rewrite at the start of a segment would
-//!   double the p99 latency.
+//! - The compactor starts late. If the log is within its limit but will exceed it with the next segment, the rewrite waits until the
+//!   active segment is three quarters full. Many records are superseded meanwhile, and need not be moved. A rewrite at the start of a
+//!   segment would double the p99 latency.
 //! - The compactor is *throttled* while the log grows slowly: it rewrites in small steps with pauses, so that appends stall less. The
 //!   log may be one segment larger meanwhile. Fast growth or a full disk ends the throttling.
 

@@ -15,10 +15,10 @@
 //! segment 6  | corrupt bytes | batch 12 | torn batch
 //!              ▲ the sequence numbers show that only batch 11 is lost
 //! ```
-//! A header has its own checksum, seeded with the segment's id and the random id of the log's directory. A valid header therefore
-//! always marks the start of a batch.
+//! A header has its own checksum, seeded with the segment's id and the random id of the log's directory. The walk therefore takes
+//! each valid header for the start of a batch. Only a deliberately forged value can break that assumption (see `format/header.rs`).
 //!
-//! A crash may leave the last batches *torn* (partly written), which is not corruption. The header field `synced_through` tells the two
+//! A crash may leave the last batch *torn* (partly written), which is not corruption. The header field `synced_through` tells the two
 //! cases apart: it names the newest batch that was durable when the header was written. For example, if its highest value in any header
 //! is 12, an unreadable batch 11 is corrupt, but an unreadable batch 13 is just the end of the log.
 

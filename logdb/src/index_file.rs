@@ -64,7 +64,7 @@ pub(crate) struct IndexFile {
     encoded_batches: Vec<Vec<u8>>,
 }
 
-/// Whether more batches may follow in the same segment.
+/// The reason why the segment got no more batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     /// The segment is full, and the log continues in the next one.

@@ -18,7 +18,8 @@ use crate::map::Map;
 
 /// The upper bound for open full segments, whatever the process's limit is.
 const MAX_OPEN: u64 = 512;
-/// Full segments may use the process's descriptor limit divided by this number. Connections and the key-value store need the rest.
+/// The process's descriptor limit, divided by this number, bounds the open full segments. Connections and the key-value store need
+/// the other descriptors.
 const DESCRIPTOR_DIVISOR: u64 = 8;
 /// The descriptor limit that is assumed if the process has none.
 const DEFAULT_FILE_LIMIT: u64 = 1024;

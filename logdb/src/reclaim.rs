@@ -1,5 +1,7 @@
 //! Tracks compacted entries until their disk space is reclaimed, so that the log can then notify the Raft engine.
 //!
+//! A *compaction* here is Raft's log compaction, by which one group discards its old entries.
+//!
 //! All groups share one log, which is a sequence of numbered batches in segment files. Only the oldest segment is ever freed, so
 //! compacting a group's entries does not free their space at once. A compaction is reported when both of these conditions hold:
 //!

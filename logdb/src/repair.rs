@@ -9,7 +9,7 @@
 //! A repair has three steps:
 //!
 //! 1. It finds the corrupt regions of all segments, the *holes* ([`crate::damage`]).
-//! 2. It scans the log without the holes, and finds the groups that it cannot prove intact ([`classify`]).
+//! 2. It scans the log, skipping the holes, and finds the groups that it cannot prove intact ([`classify`]).
 //! 3. It saves a durable copy of each corrupt segment. It then records the holes and the quarantined groups in the file `REPAIR`,
 //!    with one atomic rename. Later scans of the log read that file, and skip the holes.
 //!
@@ -164,7 +164,7 @@ impl<'a> Survey<'a> {
         Ok(survey)
     }
 
-    /// Whether whole batches are lost. They may have held all the data of a group.
+    /// Returns whether a range of bytes is lost, rather than single blocks. The batches in it may have held all the data of a group.
     fn may_hide_groups(&self) -> bool {
         let loses_batches = |region: &DamagedRegion| matches!(region.hole.loss, Loss::Bytes { .. });
         self.regions.iter().any(loses_batches)

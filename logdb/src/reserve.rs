@@ -106,7 +106,7 @@ pub(crate) struct Reserve {
     /// The random id of the log's directory.
     incarnation: u64,
     segment_bytes: u64,
-    /// The number of spares above which a retired segment is deleted instead of kept.
+    /// A retired segment is kept as a spare only while there are fewer spares than this. Otherwise it is deleted.
     max_spares: usize,
     /// The number of spares to create in advance.
     preallocated: usize,

@@ -38,7 +38,7 @@ use crate::segment::{Segment, SegmentId};
 use crate::state::State;
 use crate::zeroing::Zeroing;
 
-/// The maximum bytes written between two checks of the free space. Each check also triggers compaction, which frees old segments.
+/// The maximum bytes written between two checks of the free space. Each check also wakes the *compactor*, which frees old segments.
 const SPACE_CHECK_INTERVAL_BYTES: u64 = 1 << 20;
 /// The observer may do brief work on the writer's thread after a batch of at most this size, provided that no other batch waits.
 const MAX_INLINE_BATCH_BYTES: u64 = 32 << 10;
@@ -68,7 +68,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Updates `is_behind`. The caller holds the state's lock. The entries that compaction copies out of old segments are not counted,
+    /// Updates `is_behind`. The caller holds the state's lock. The entries that the compactor copies out of old segments are not counted,
     /// because the log's own maintenance must not cause appends to be refused.
     pub(crate) fn update_is_behind(&self, state: &State) {
         let bytes = state.pending.iter().map(PendingBatch::appended_bytes);
@@ -80,7 +80,7 @@ impl Shared {
 
 /// Writes the log's batches. One attempt to write a batch is a *turn*, and [`Turn`] is its outcome.
 ///
-/// Normally the log's own thread runs the turns, or a thread that waits for its own append does.
+/// Normally the turns run on the log's own thread, or on a thread that waits for its own append.
 /// [`LogDb::open_on`](crate::LogDb::open_on) starts no thread, so its caller must drive the writer by calling [`Self::turn`].
 pub struct Writer {
     shared: Arc<Shared>,
@@ -149,7 +149,7 @@ impl Writer {
         }
     }
 
-    /// Writes an empty batch after the newest one, if that one has content. The empty batch proves that its predecessor was durable,
+    /// Writes an empty batch after the newest one, if that one has data. The empty batch proves that its predecessor was durable,
     /// so recovery reports corruption there instead of discarding it as a torn write. Without this proof, an idle node could silently
     /// lose its last vote.
     ///
@@ -161,7 +161,7 @@ impl Writer {
             if !state.is_tail_unproven {
                 return;
             }
-            // This starts an empty batch, unless a pending one still accepts appends. Either one's header serves as the proof.
+            // This starts an empty batch, unless a pending one still accepts appends. In both cases, that batch's header is the proof.
             state.open_batch();
         }
         self.turn();

@@ -31,8 +31,8 @@ pub(super) struct BatchInFlight {
     pub(super) ticket: u64,
     /// The tick in which the batch was submitted to the log.
     pub(super) queued_at: u64,
-    /// The cores to notify when the batch is durable, as `(group, write number)`. Each core numbers its own writes, independently of
-    /// tickets. This field holds no data for the log.
+    /// The writes to report to their cores when the batch is durable, as `(group, write number)`. Each core numbers its own writes,
+    /// independently of tickets.
     pub(super) writes: Vec<(GroupId, u64)>,
     /// Messages that may be sent only when this batch and all earlier ones are durable.
     pub(super) messages: Vec<Envelope>,
@@ -50,6 +50,7 @@ impl<P, R> Shard<P, R> {
     /// Passes the queued inputs (*steps*) to their replicas, collects the effects of those and of all *dirty* replicas, and submits
     /// one batch. A replica is dirty if it may have effects that are not collected yet.
     pub(super) fn collect_effects(&mut self) {
+        // `spare_batch` is empty. Its vectors come from an earlier batch, and have kept their capacity.
         let mut batch = std::mem::take(&mut self.spare_batch);
         batch.ticket = self.ticket + 1;
         // The metadata writes come first. They remove a group, create one, or change its description (`meta`).
@@ -91,25 +92,28 @@ impl<P, R> Shard<P, R> {
             }
             if turn.fatal_error.is_none() {
                 replica.collect_effects(turn, &mut batch, &mut log_data);
-                // A replica normally finds out at its next input that its write is durable. If work waits for the write, this call
-                // adds the replica to the `writes` of that write's batch, so that `on_durable` notifies it at once.
+                // A replica normally learns at its next input that its write is durable. If the replica needs to know sooner, this call
+                // registers it with the batch that holds the write, so that `on_durable` notifies it.
                 replica.subscribe_to_write_if_needed(&mut in_flight, &mut batch);
             }
         });
         self.in_flight = in_flight;
+        // A repeated bootstrap call names a group that already exists. The write that created the group may not be durable yet, so the
+        // reply waits for this batch, and thus for all earlier ones.
         batch.replies.append(&mut self.repeated_bootstraps);
         self.submit_batch(batch, log_data.all);
     }
 
     /// Submits the turn's `log_data`, and decides when the waiting work in `batch` is released:
     ///
-    /// - If there are writes, the work waits until they are durable.
+    /// - If there is log data, the work waits until that data is durable.
     /// - Otherwise, it waits for the newest batch in flight.
     /// - If no batch is in flight either, messages and replies are released at once, and the rest in the next turn.
     fn submit_batch(&mut self, mut batch: BatchInFlight, log_data: Vec<GroupWrite>) {
         let out = &mut self.turn.out;
         if !log_data.is_empty() {
-            // `log_writers` records which groups write, so that `pacing` can delay a busy group's proposals while others compete.
+            // `log_writers` records which groups write, so that `pacing` can delay a busy group's proposals while other groups also
+            // write to the log.
             self.turn.supervision.log_writers.on_batch(&log_data);
             self.ticket = batch.ticket;
             batch.queued_at = self.turn.ticks;
@@ -135,6 +139,7 @@ impl<P, R> Shard<P, R> {
             let responses = replies.map(|reply| AdminResponse::Bootstrap(reply, Ok(())));
             out.answers.extend(responses);
         }
+        // The next batch reuses the capacity of the emptied vectors.
         (self.spare_batch.writes, self.spare_batch.messages) = (batch.writes, batch.messages);
     }
 

@@ -54,8 +54,8 @@ impl Compactor {
                 retired.push(segment);
             }
             // `reclaiming` tracks the entries that groups have discarded by Raft's log compaction. An entry is reported to the
-            // observer when its segment is freed, and the record that discards it is durable. `awaits_durability` means that some
-            // entries wait only for that record.
+            // observer once its segment is freed and the record that discards it is durable. `awaits_durability` means that
+            // the segment of some entries is already freed, but the record that discards them is not durable yet.
             if retired.is_empty() && !state.index.reclaiming.awaits_durability {
                 return;
             }

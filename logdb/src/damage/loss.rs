@@ -4,8 +4,8 @@
 //! *blocks* of entries. A `Walk` reads all batches in order to prepare an operator's *repair*, and calls `determine_loss` where it cannot
 //! read one.
 //!
-//! Batches have consecutive sequence numbers, and a valid header always marks the start of a batch. The next valid header therefore shows
-//! both where the region ends and how many batches it held.
+//! Batches have consecutive sequence numbers, and the walk takes each valid header for the start of a batch. The next valid header
+//! therefore shows both where the region ends and how many batches it held.
 
 use super::{FoundHeader, Walk};
 use crate::error::Error;

@@ -18,8 +18,11 @@
 //!              56  u64 file_bytes       the length of the segment's file
 //! ```
 //! - Both checksums are seeded with a `Generation`: the log's random id (its *incarnation*) and the segment's id. Each reuse of a
-//!   file gets a higher id, so batches from an earlier use never verify. Clients do not know the incarnation, so no payload can
-//!   imitate a batch.
+//!   file gets a higher id, so batches from an earlier use do not verify. A batch of another log does not verify either, even
+//!   if a client has stored it as a value in this log.
+//! - The seed protects against accidents, not against forgery: CRC-32 is not cryptographic, and the admin API reports the incarnation.
+//!   A client that knows the incarnation can build a value that verifies as a header. Such a value matters only if it starts on a page
+//!   boundary, and is read as a header. Recovery tries each page after the last valid batch, and a repair tries all pages.
 //! - The header has a checksum of its own. Its lengths are therefore verified before use, and `synced_through` is reliable even if
 //!   the rest of its batch is corrupt.
 //! - Each header records the length of its segment file. The first header thus reveals a truncated file, even if the truncation

@@ -15,7 +15,7 @@ use crate::segment_reader::{Region, SegmentReader};
 impl Scanner<'_> {
     /// Returns the oldest needed segment, or `None` if the log has no batch and no repair. `ids` lists all segment files in order.
     ///
-    /// Also returns the reader of the last batch's segment if that is open already, so that recovery need not open it again.
+    /// Also returns the reader of the last batch's segment if the search has opened that file, so that recovery need not open it again.
     pub(super) fn find_oldest(
         &self,
         ids: &[SegmentId],

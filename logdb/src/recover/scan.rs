@@ -81,7 +81,7 @@ impl Scan {
         }
     }
 
-    /// Adds the next segment to `indexed_segments`. To save memory, it empties the index files that will not be written.
+    /// Adds the next segment to `indexed_segments`. Empties the index files that will not be written, to save memory.
     pub(super) fn begin_segment(&mut self, next: IndexedSegment) {
         let segments = &mut self.indexed_segments;
         // An index file that is already on disk need not be written again.
@@ -139,6 +139,7 @@ pub(super) fn apply_region(
     offset + batch.header.padded_bytes()
 }
 
+/// Records a batch's position in its segment, and applies its items to the index.
 pub(super) fn apply_batch(scan: &mut Scan, batch: &Batch) {
     let header = &batch.header;
     scan.table.place(header.sequence, header.padded_bytes());

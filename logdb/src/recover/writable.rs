@@ -28,7 +28,7 @@ pub(crate) struct Recovered {
     pub(crate) state: State,
     /// The pool of files for future segments.
     pub(crate) reserve: Reserve,
-    /// The index file of the active segment, so far only in memory. It may be `None` if an operator has repaired the log,
+    /// The index file of the active segment, so far only in memory. The value may be `None` if an operator has repaired the log,
     /// because the scan then builds no index files.
     pub(crate) index_file: Option<IndexFile>,
     /// The segments whose blocks have not been verified since the crash.
@@ -65,7 +65,7 @@ pub(crate) fn make_writable(
         prepared: None,
         indexed: prune_index_files(&scan.indexed_segments, &*disk)?,
     };
-    // A file records the corrupt regions that an operator has repaired. It is deleted once all those repairs are obsolete.
+    // The repair file records the corrupt regions that an operator has repaired. It is deleted once all those repairs are obsolete.
     scan.repairs.delete_if_obsolete(&*disk, scan.oldest)?;
     if let Some(active) = active {
         // Only a crash can leave a torn tail.

@@ -5,7 +5,8 @@
 //!
 //! Invariant: **new entries are accepted only while both files exist, or can be created while
 //! [`Options::min_free_bytes`](crate::Options::min_free_bytes) stay free**. If the disk fills up, the entries that were already
-//! accepted fit into one of the two files. The other file remains for hard states, truncations and compactions. Without that file:
+//! accepted fit into one of the two files. The other file remains for hard states, truncations and Raft log compactions.
+//! Without that file:
 //!
 //! 1. Entries fill the last segment.
 //! 2. A compaction that would free ten segments is queued behind them.
@@ -37,7 +38,7 @@ impl Reserve {
     }
 
     /// Measures the free space, and returns whether ordinary entries may be accepted. The thread that writes the log calls
-    /// this method at each new segment, and after each MiB that it has written.
+    /// this method at each new segment, and about once for each MiB that it writes (more often if segments are small).
     pub(crate) fn refresh_space(&self) -> bool {
         self.account.measure();
         let has_space = self.has_space_for(Priority::Entries);

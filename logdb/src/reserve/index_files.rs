@@ -1,7 +1,7 @@
 //! The queue of index files that wait to be written.
 //!
 //! A *segment* is one file of the log, and a *batch* is one write to it. An *index file* summarizes the batches of a segment, so
-//! that recovery need not read that segment. `Reserve` has the queue, and its background thread writes the files.
+//! that recovery need not read that segment. `Reserve` has the queue, and the log's background thread writes the files.
 
 use parking_lot::MutexGuard;
 

@@ -1,7 +1,8 @@
 //! Determines which restore points a listing of the bucket offers, and which objects each point needs. This module has no I/O.
 //!
 //! A group's backup consists of full copies (*bases*) and incremental uploads (*slices*). A restore reads one base and the slices after
-//! it. The listing has a `Listed` for each such object, whose `name` (a `Piece`) has these fields:
+//! it. The listing has a `Listed` for each such object. An object's name in the bucket describes its contents. `Listed::name` is that
+//! name in parsed form, a `Piece`, with these fields:
 //! - `revision` and `time`: where the object ends.
 //! - `from`: the oldest revision that a base contains, or the revision that a slice follows.
 //!
@@ -161,8 +162,8 @@ pub(crate) fn split_by_reachability(history: &[Listed]) -> impl Iterator<Item = 
     lines(history).flat_map(|mut line| {
         // The last revision that is reachable from a base.
         let mut reached: Option<i64> = None;
-        // The closure returns whether an object is detached, and otherwise advances `reached` to that object. A second call for the
-        // same object gives the same result.
+        // The closure returns whether an object is detached, and otherwise advances `reached` to that object. `from_fn` below visits
+        // the first object of each part more than once. That is harmless, because a repeated call gives the same result.
         let mut visit = move |Listed { name, .. }: &Listed| {
             let is_detached = !name.is_base() && reached.is_none_or(|reached| name.from > reached);
             if !is_detached {
@@ -181,7 +182,7 @@ pub(crate) fn split_by_reachability(history: &[Listed]) -> impl Iterator<Item = 
     })
 }
 
-/// Returns the last object of a run's chain.
+/// Returns the name of the last object of a run's chain.
 pub(crate) fn chain_end(run: &[Listed]) -> Piece {
     chain(run).last().expect("a run has a base").name
 }
@@ -244,7 +245,8 @@ pub fn plan(
         let (last, ranges) = (line[line.len() - 1].name, ranges(line));
         let Some(&Range { first, .. }) = ranges.first() else {
             // The line has no base. That is an error only for the newest line, because a deletion in progress briefly leaves an older
-            // line without a base. Any newer line has set one of the nearest points.
+            // line without a base. Each line that the loop has passed has set `nearest_before` or `nearest_after`, unless it was
+            // skipped here. If neither is set, this line is therefore the newest.
             let has_newer_line = nearest_after.or(nearest_before).is_some();
             if has_newer_line {
                 continue;
@@ -387,7 +389,7 @@ fn revision_at(
         .last()
         .map(|object| Moment::end_of(object.name));
     let next = line.get(ended_count);
-    // `has_dropped_marks` means that some marks were dropped, so the group may have changed between two of the remaining ones.
+    // If some marks were dropped, the group may have changed between two of the remaining ones.
     let Header {
         mut marks,
         is_thinned: mut has_dropped_marks,
@@ -443,7 +445,8 @@ fn revision_at(
         .any(|mark| mark.millis >= time.0 && mark.revision <= previous_end.revision);
     let has_changed = next.is_some_and(|next| next.name.revision > previous_end.revision);
     // The result is approximate if the group has changed at an unknown time after `previous_end`, because the marks for that period
-    // are lost. A `time` within `PRECISION` of `previous_end` still counts as exact.
+    // are lost. They count as lost if no mark lies at or before `time`, or if some marks were dropped. A `time` within `PRECISION` of
+    // `previous_end` still counts as exact.
     if is_contiguous
         && has_changed
         && !was_idle

@@ -27,8 +27,8 @@ const LEASE_BYTES: u64 = 320;
 const ATTACHED_KEY_BYTES: u64 = 40;
 /// The memory of the first B-tree node of a lease's key set, in bytes.
 const KEY_SET_BYTES: u64 = 192;
-/// The number of keys that even the smallest node can delete with its spare memory. A lease's memory estimate includes the cost of
-/// deleting a key only for the keys beyond this number.
+/// The number of keys whose deletion fits into the spare memory of even the smallest server. A lease's memory estimate includes the
+/// cost of deleting a key only for the keys beyond this number.
 const FREELY_DELETED_KEYS: u64 = 1 << 16;
 /// The memory that a deleted key takes until its deletion is stored, apart from the copies of its name.
 pub(crate) const DELETED_KEY_BYTES: u64 = 512;
@@ -89,7 +89,8 @@ impl Leases {
 
     /// Returns a lower bound for the remaining time of a lease. The bound is valid only if this node leads the current term.
     pub fn remaining(&self, lease: &Lease) -> Duration {
-        // A *tenure* is the period in which this node has led the group. The longest possible one gives the highest possible age.
+        // A lease ages on this node only during its *tenure*, the continuous period in which it has led the group. `Leases` does not
+        // know when that period began. The earliest possible start is assumed, which gives the highest age.
         let age = self.clock.age(lease, self.clock.longest_tenure());
         lease.ttl_duration().saturating_sub(age)
     }

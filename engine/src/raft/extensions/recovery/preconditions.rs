@@ -49,6 +49,7 @@ pub enum RecoveryRefusal {
     Changing,
     #[error("the replica has changed since it was looked at: look again")]
     Changed,
+    /// The term has reached its maximum, so a recovery cannot raise it.
     #[error("the group's term has come to its end")]
     LastTerm,
 }
@@ -65,7 +66,7 @@ impl Group {
     /// Checks whether this replica may recover the group with only these members. `basis` is what the operator has confirmed.
     ///
     /// # Errors
-    /// Each variant of [`RecoveryRefusal`] says what to do instead.
+    /// The [`RecoveryRefusal`] for the first precondition that does not hold.
     pub fn check_recovery(
         &self,
         survivors: &BTreeSet<NodeId>,

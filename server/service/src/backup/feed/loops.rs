@@ -5,6 +5,11 @@
 //! - The *slice loop* runs one round per backup interval. Its rounds never upload a base, but wake the base loop if one is due.
 //! - The *base loop* runs one round when it is woken. That round may also upload a base.
 //!
+//! Slices are *blocked* in these cases, which the slice loop leaves to a round of the base loop:
+//! - The bucket has no backup that a slice can continue.
+//! - A compaction has dropped changes that the next slice needs.
+//! - The stored backup must be downloaded, to check that it belongs to this group's history.
+//!
 //! A third loop, `prune`, deletes old objects.
 
 use std::sync::Arc;
@@ -20,7 +25,7 @@ use crate::backup::{SECOND, Shipper, sleep_until_next_period};
 
 /// The pause after a base, as a multiple of the time that its upload took.
 const BASE_PAUSE_FACTOR: u32 = 10;
-/// Upper bound for the base loop's pause while slices cannot be uploaded without that loop, in backup intervals.
+/// Upper bound for the base loop's pause while slices are blocked, in backup intervals.
 const MAX_BLOCKED_PAUSE_INTERVALS: u32 = 8;
 /// The number of time slots into which a timer's period is divided. The timers of the groups in one slot fire together.
 const TIMER_SLOTS: u32 = 256;
@@ -50,7 +55,7 @@ impl Feed {
         let (mut failures, mut next_base_at) = (0, Instant::now());
         loop {
             self.wake_base_loop.notified().await;
-            // A wake-up during the pause is ignored, unless the backup cannot advance without this loop.
+            // A wake-up during the pause is ignored, unless slices are blocked.
             if Instant::now() < next_base_at && !self.slices_are_blocked.load(SeqCst) {
                 continue;
             }
@@ -69,8 +74,8 @@ impl Feed {
                 }
             };
             next_base_at = Instant::now() + pause;
-            // The loop may wake before the pause ends, so that it can serve blocked slices early. For any other wake-up, the check of
-            // `next_base_at` above enforces the rest of the pause.
+            // The sleep may be shorter than the pause. If slices are blocked, the next wake-up after the sleep starts a round at once.
+            // Otherwise wake-ups are ignored until `next_base_at`.
             sleep(pause.min(MAX_BLOCKED_PAUSE_INTERVALS * shipper.settings.interval)).await;
         }
     }
