@@ -253,7 +253,7 @@ mod tests {
             rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), "one.test".to_owned()])
                 .expect("it is made");
         let chain = [made.cert.der().clone()];
-        let cn = Names::of(&chain[0]).expect("it is read").common;
+        let cn = Names::of(&chain[0]).expect("it is read").common_name;
         let list = |name: Option<&str>| name.map(str::to_owned).into_iter().collect();
         for (common_name, host, is_allowed) in [
             (None, None, true),
