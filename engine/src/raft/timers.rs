@@ -15,6 +15,9 @@ use super::read_index::ReadMode;
 use super::{Group, Role};
 use crate::types::{NodeId, Term};
 
+/// The election timeouts without a leader after which a replica without pre-vote campaigns less often.
+const BACKOFF_TIMEOUTS: u32 = 4;
+
 /// The tick counts that decide when a replica campaigns, and when it may vote.
 #[derive(Debug, Default)]
 pub(super) struct ElectionTimer {
@@ -105,8 +108,27 @@ impl Group {
             if self.election.campaigns_first && self.hard_state.term == Term::ZERO {
                 1 + self.rng.random_range(0..2) // the preferred leader of a new group campaigns after one or two ticks
             } else {
-                self.rng.random_range(base..2 * base) + self.priority_delay_ticks()
+                let delay = self.priority_delay_ticks().max(self.backoff_ticks());
+                self.rng.random_range(base..2 * base) + delay
             };
+    }
+
+    /// Returns the ticks for which a replica without pre-vote waits longer, once its group has had no leader for a long time.
+    ///
+    /// Without this delay, such a replica could prevent many elections in a row:
+    ///
+    /// 1. Voter A campaigns without pre-vote. It lacks entries, so it cannot win.
+    /// 2. Voter B could win, but its pre-vote and its peers' history checks take several round trips.
+    /// 3. A's next term interrupts that campaign, and restarts the timers of A and B together. Step 2 repeats.
+    fn backoff_ticks(&self) -> u32 {
+        let base = self.limits.election_ticks;
+        let is_long_leaderless =
+            self.leader.is_none() && self.election.leaderless_ticks >= BACKOFF_TIMEOUTS * base;
+        if is_long_leaderless && !self.limits.pre_vote {
+            base
+        } else {
+            0
+        }
     }
 
     /// Returns the ticks for which this replica waits longer than one of rank 0.
@@ -195,5 +217,29 @@ impl Group {
             && self.lifecycle.is_settled()
             && self.is_own_incarnation_recorded()
             && !self.must_announce_format()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::raft::effects::Input;
+    use crate::raft::extensions::test_cluster::{Cluster, Disk, LONG_TICKS};
+
+    #[test]
+    fn a_candidate_without_pre_vote_leaves_two_timeouts_between_its_terms_after_a_long_time() {
+        let mut cluster = Cluster::new(/* pre_vote */ false);
+        cluster.start(1, Disk::committed(3));
+        let mut tick = || {
+            cluster.replica(1).step(Input::Tick);
+            cluster.settle(|_| true);
+            cluster.replica(1).term()
+        };
+        let terms: Vec<_> = (0..2 * LONG_TICKS).map(|_| tick()).collect();
+        let runs = terms[LONG_TICKS as usize..].chunk_by(PartialEq::eq);
+        let lengths: Vec<_> = runs.map(<[_]>::len).collect();
+        // The first and the last term are cut off by the ends of the list.
+        let whole = &lengths[1..lengths.len() - 1];
+        let range = whole.iter().min().zip(whole.iter().max());
+        assert!(matches!(range, Some((20.., ..30))), "{lengths:?}");
     }
 }

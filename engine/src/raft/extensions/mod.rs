@@ -36,5 +36,5 @@ pub(super) mod refill;
 pub(super) mod removal;
 pub(super) mod spare_follower;
 #[cfg(test)]
-mod test_cluster;
+pub(in crate::raft) mod test_cluster;
 pub(super) mod urgency;
