@@ -127,10 +127,7 @@ impl Patch {
 
     /// Whether it changes the account of space or the rules of health.
     pub fn is_in_resources(&self) -> bool {
-        self.text.contains("+++ b/engine/src/space")
-            || self
-                .text
-                .contains("+++ b/server/cluster/src/internal/health")
+        self.name.starts_with("space-") || self.name.starts_with("health-")
     }
 
     /// Whether it changes the rules of the directory or the steward.
