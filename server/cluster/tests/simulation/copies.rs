@@ -34,7 +34,9 @@ impl World {
     /// Judges each deletion of a replica, whether the steward or the engine has decided it.
     pub fn judge_removals(&mut self, id: NodeId) {
         for (group, values) in self.take_removed(id) {
-            self.judge_removal(id, group, &values);
+            if !self.judge.delayed_drops.remove(&(group, id)) {
+                self.judge_removal(id, group, &values);
+            }
         }
     }
 

@@ -267,7 +267,11 @@ impl World {
         let engine = &mut self.nodes.get_mut(&id).unwrap().engine;
         engine.shard.discard(group);
         engine.status(group, self.tick);
-        self.take_removed(id); // a fault, and no action of the node
+        let is_hung = engine.is_hung;
+        // The deletion is a fault, and no action of the node.
+        if self.take_removed(id).is_empty() && is_hung {
+            self.judge.delayed_drops.insert((group, id));
+        }
         self.note("lost replica", format_args!("node {id}, group {group}"));
     }
 

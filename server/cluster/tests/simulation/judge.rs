@@ -51,6 +51,8 @@ pub struct Judge {
     pub recovered: BTreeMap<GroupId, Recovered>,
     /// The replicas that a fault has destroyed.
     pub destroyed: BTreeSet<(GroupId, NodeId)>,
+    /// The replicas that a fault has dropped, and whose deletion waits for a hung disk.
+    pub delayed_drops: BTreeSet<(GroupId, NodeId)>,
     /// The groups of which a destroyed replica was half of the voters, or more.
     pub crippled: BTreeSet<GroupId>,
     /// The groups that a replica with an empty log has recovered, which founds them a second time.
