@@ -125,7 +125,7 @@ impl Patch {
         FUZZED.into_iter().any(changes)
     }
 
-    /// Whether it changes the account of space or the rules of health.
+    /// Whether its name says that it changes the account of space or the rules of health.
     pub fn is_in_resources(&self) -> bool {
         self.name.starts_with("space-") || self.name.starts_with("health-")
     }
