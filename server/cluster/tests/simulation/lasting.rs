@@ -72,8 +72,12 @@ impl World {
             return;
         };
         let (group, former): (_, Vec<_>) = (record.group_id, voters(&record).collect());
+        let dispensable = self.dispensable_nodes();
+        if !former.iter().all(|id| dispensable.contains(id)) {
+            return;
+        }
         let (absent, peers) = (former[0], &former[1..]);
-        let mut others: Vec<u32> = self.nodes.keys().map(|id| id.get()).collect();
+        let mut others: Vec<u32> = self.active_nodes().iter().map(|id| id.get()).collect();
         others.retain(|id| !record.nodes.contains(id));
         let move_to = |world: &mut Self, nodes: &[u32]| {
             world.carry_out(Order::UpdateGroup(UpdateGroupRequest {
@@ -93,13 +97,19 @@ impl World {
         });
         self.come_to_rest();
         for &peer in peers {
-            self.cuts.extend([(absent, peer), (peer, absent)]);
+            self.crash(peer);
+            self.come_to_rest();
         }
         self.start(absent);
         self.pass(5 * SECOND);
         move_to(self, &[absent.get(), others[0], others[1]]);
         self.pass(60 * SECOND);
         assert!(has_voter(self, absent), "a stale replica blocks the move");
+        for &peer in peers {
+            self.start(peer);
+        }
+        self.come_to_rest();
+        self.note("stale replica replaced", format_args!("{record:?}"));
     }
 
     /// The operator also tries to recover each group at that node.

@@ -28,6 +28,7 @@
 //! | Each tenant is served through each healthy node, and a hung node is replaced. | |
 //! | A tenant has exactly the authorities that it was given and has not revoked. | A recovered directory may lack the newest. |
 //! | A replica that is dropped at any time is refilled, without the wait for `--dead-after`. | |
+//! | A replica that has missed its removal does not block a move back to its node. | |
 //! | A wiped seat becomes ready, but not before its groups have all their voters. | |
 //! | Orders at any blank seats found exactly one cluster. This check has a model of its own, without Raft. | |
 //!
@@ -90,6 +91,7 @@ fn the_control_plane_survives_faults_and_operators() {
         "seat healed",
         "halted replica replaced",
         "dropped replica refilled",
+        "stale replica replaced",
         "unreached voter replaced",
         "retired majority replaced",
         "refused recovery",

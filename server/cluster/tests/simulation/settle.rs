@@ -31,13 +31,14 @@ impl World {
         self.forget_wiped_generation();
         self.come_to_rest();
         self.check_service(None);
-        match self.rng.random_range(0..9) {
+        match self.rng.random_range(0..10) {
             0 | 1 => self.outlive_hung_node(),
             2 | 3 => self.outlive_wiped_seat(),
             4 => self.outlive_halted_replicas(),
             5 => self.outlive_undiallable_node(),
             6 => self.outlive_retired_majority(),
             7 => self.outlive_dropped_replica(),
+            8 => self.outlive_replaced_peers(),
             _ => {}
         }
         self.pass(SECOND);
@@ -85,7 +86,7 @@ impl World {
         groups.cloned().collect::<Vec<_>>().into_iter()
     }
 
-    fn active_nodes(&self) -> Vec<NodeId> {
+    pub fn active_nodes(&self) -> Vec<NodeId> {
         let is_active = |id: &NodeId| {
             self.judge
                 .newest
@@ -306,8 +307,8 @@ impl World {
         panic!("tenants are not served: {waiting:?}");
     }
 
-    /// A node whose groups can all do without it.
-    pub fn dispensable_node(&mut self) -> Option<NodeId> {
+    /// The nodes whose groups can all do without them.
+    pub fn dispensable_nodes(&self) -> Vec<NodeId> {
         let active = self.active_nodes();
         let is_sound = |record: &GroupRecord| {
             !record.is_pinned
@@ -318,8 +319,11 @@ impl World {
             self.groups()
                 .all(|record| is_sound(&record) || members(&record).all(|it| it != id.get()))
         };
-        let candidates: Vec<NodeId> = active.iter().copied().filter(may_fail).collect();
-        candidates.into_iter().choose(&mut self.rng)
+        active.iter().copied().filter(may_fail).collect()
+    }
+
+    pub fn dispensable_node(&mut self) -> Option<NodeId> {
+        self.dispensable_nodes().into_iter().choose(&mut self.rng)
     }
 
     /// A seat becomes ready without a command, and each of its former groups then has all its voters again.

@@ -212,6 +212,8 @@ impl World {
     pub fn crash(&mut self, id: NodeId) {
         if self.nodes.contains_key(&id) {
             self.judge_removals(id);
+            // The crash undoes each drop that a hung disk has not stored.
+            self.judge.delayed_drops.retain(|(_, node)| *node != id);
             self.note_stored(id);
             let node = self.nodes.remove(&id);
             let disks = &self.machines[&id].disks;
