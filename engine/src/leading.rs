@@ -32,6 +32,11 @@ impl Leading {
         self.0.lock().values_mut().for_each(|since| *since = now);
     }
 
+    /// Returns the groups that this node leads.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        self.0.lock().keys().copied().collect()
+    }
+
     /// Updates the leaderships from the events of this node's groups. `node` is this node's id.
     pub(crate) fn on_events(&self, events: &[GroupEvent], node: NodeId) {
         for event in events {

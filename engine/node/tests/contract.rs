@@ -215,6 +215,32 @@ async fn a_leader_whose_apply_hangs_transfers_all_its_groups() {
     assert_eq!(read(&nodes[0], 1).await, read(&nodes[1], 1).await);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_hand_over_reports_the_leaderships_of_a_shard_that_does_not_respond() {
+    let site = Site::new();
+    let [hangs, has_hung] = [(); 2].map(|()| Arc::new(AtomicBool::new(false)));
+    let machine = |_| {
+        let (hangs, has_hung) = (Arc::clone(&hangs), Arc::clone(&has_hung));
+        Counts::new().inline().hooked(move |call| {
+            while matches!(call, Call::Entry(..)) && hangs.load(SeqCst) {
+                has_hung.store(true, SeqCst);
+                std::thread::sleep(Duration::from_millis(10));
+            }
+            Ok(())
+        })
+    };
+    let nodes = site.start(1, &[1], machine).await;
+    write(&nodes[0], 1).await;
+    hangs.store(true, SeqCst);
+    let _hang = Hang(Arc::clone(&hangs));
+    let node = nodes[0].clone();
+    tokio::spawn(async move { node.propose(1, "x").await });
+    until(async || has_hung.load(SeqCst)).await;
+
+    let handed_over = nodes[0].host().hand_over_all(Duration::ZERO).await;
+    assert_eq!(Vec::from_iter(handed_over.kept.keys()), [&GroupId(1)]);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejected_snapshot_halts_the_replica_until_a_later_attempt_succeeds() {
     let site = Site::new();

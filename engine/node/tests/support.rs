@@ -38,6 +38,7 @@ pub struct Counts {
     memory: Rows,
     disk: Rows,
     hook: Hook,
+    applies_inline: bool,
 }
 
 impl Counts {
@@ -50,12 +51,18 @@ impl Counts {
             memory: Rows(Arc::new(Mutex::new(disk.0.lock().clone()))),
             disk: disk.clone(),
             hook: Arc::new(|_| Ok(())),
+            applies_inline: false,
         }
     }
 
     pub fn hooked(self, hook: impl Fn(Call) -> io::Result<()> + Send + Sync + 'static) -> Self {
         let hook = Arc::new(hook);
         Self { hook, ..self }
+    }
+
+    pub fn inline(mut self) -> Self {
+        self.applies_inline = true;
+        self
     }
 
     fn row(&self, group: u32) -> (Index, u64) {
@@ -80,6 +87,10 @@ impl SnapshotView for View {
 impl StateMachine for Counts {
     type Output = u64;
     type Error = io::Error;
+
+    fn applies_inline(&self) -> bool {
+        self.applies_inline
+    }
 
     fn applied(&self, group: GroupId) -> Result<Index, StateError<io::Error>> {
         (self.hook)(Call::Applied).map_err(StateError::Machine)?;

@@ -104,8 +104,10 @@ impl<M: StateMachine> Host<M> {
         let mut attempt = 0;
         // The number of groups that this node has stopped leading.
         let mut moved = 0;
-        // The groups that this node led at the last poll.
-        let mut still_led: BTreeMap<GroupId, Transfer> = BTreeMap::new();
+        // The groups that this node led at the last poll. The timeout may expire before a shard responds to the first one.
+        let mut still_led: BTreeMap<GroupId, Transfer> = (self.inner.leading.groups().into_iter())
+            .map(|group| (group, Transfer::Pending))
+            .collect();
         let mut initially_led_count: Option<usize> = None;
         let mut polls_in_attempt = 0;
         // With an empty list, `status` returns all groups: a *full scan*. Scanning ten thousand groups 50 times a second is too
