@@ -111,6 +111,7 @@ pub struct Block {
 impl Block {
     /// Encodes entries whose indexes start at `first`.
     ///
+    /// # Panics
     /// Panics if there are no entries, if `first` is zero, or if the block would exceed [`MAX_BLOCK_BYTES`]. The caller must
     /// limit the size of proposals.
     pub fn encode(first: Index, term: Term, entries: &[(EntryKind, Bytes)]) -> Self {
@@ -300,6 +301,9 @@ impl Block {
 
     /// Returns the entries `first..=last` as a block, which is encoded again unless it is the whole block. This is rare: it is
     /// needed when the log is truncated or compacted inside a block.
+    ///
+    /// # Panics
+    /// Panics if the range is empty, or is not within the block.
     #[must_use]
     pub fn slice(&self, first: Index, last: Index) -> Self {
         assert!(

@@ -14,10 +14,10 @@ macro_rules! number {
             /// The value before the first.
             pub const ZERO: Self = Self(0);
 
-            /// The next value. Panics at `u64::MAX`, which cannot occur because external input is validated on arrival.
+            /// The next value, or `u64::MAX`. The engine never gets there, because it validates external input on arrival.
             #[must_use]
             pub fn next(self) -> Self {
-                Self(self.0 + 1)
+                Self(self.0.saturating_add(1))
             }
 
             /// The value before, or zero.

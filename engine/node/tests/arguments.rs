@@ -368,6 +368,13 @@ async fn run(seed: u64) {
 }
 
 #[test]
+fn the_neighbours_of_a_term_or_an_index_saturate() {
+    assert_eq!(Index(u64::MAX).next(), Index(u64::MAX));
+    assert_eq!(Term(u64::MAX).next(), Term(u64::MAX));
+    assert_eq!(Index::ZERO.prev(), Index::ZERO);
+}
+
+#[test]
 fn no_argument_causes_a_panic() {
     multiraft_tests_seeds::sweep(0..12, |seed| {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();

@@ -354,7 +354,12 @@ fn a_run_that_tests_nothing_fails() {
 
 #[test]
 fn a_huge_cluster_is_refused() {
-    for (nodes, groups) in [(u32::MAX, 1), (1, u32::MAX)] {
+    for (nodes, groups) in [
+        (u32::MAX, 1),
+        (1, u32::MAX),
+        (1 << 10, 1 << 20),
+        (1 << 10, 1 << 8),
+    ] {
         let huge = Simulation {
             nodes,
             groups,
@@ -372,6 +377,13 @@ fn commands_may_be_large() {
     };
     let open = |_: &Path| multiraft::InMemory::<()>::default();
     simulate(short, open, |_, _| (), |_, _| vec![1; 1 << 20]).unwrap();
+}
+
+#[test]
+fn check_state_machine_needs_no_command() {
+    let check = |bug| check_state_machine::<_, _, &str>(opener(bug), look, &[]);
+    check(Bug::None);
+    assert!(std::panic::catch_unwind(|| check(Bug::AppliedSkipsNoops)).is_err());
 }
 
 #[test]

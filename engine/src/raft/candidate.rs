@@ -129,6 +129,10 @@ impl Group {
             !self.must_join(),
             "a replica without its log never campaigns"
         );
+        assert!(
+            self.hard_state.term < self.hard_state.term.next(),
+            "each election has a new term"
+        );
         self.hard_state.term = self.hard_state.term.next();
         self.hard_state.vote = Some(self.node);
         self.role = Role::Candidate(Box::default());

@@ -59,7 +59,7 @@ const OTHER: GroupId = GroupId(2);
 /// ```
 ///
 /// # Panics
-/// Like an assertion, the check panics if the machine violates a rule, or if `commands` is empty. The message names the cause.
+/// Like an assertion, the check panics if the machine violates a rule. The message names the cause.
 pub fn check_state_machine<M, V, C>(
     open: impl Fn(&Path) -> M,
     inspect: impl Fn(&M, GroupId) -> V,
@@ -70,7 +70,6 @@ pub fn check_state_machine<M, V, C>(
     V: PartialEq + Debug,
     C: AsRef<[u8]>,
 {
-    assert!(!commands.is_empty(), "there has to be a command");
     let check = Check {
         open: &open,
         inspect: &inspect,

@@ -13,9 +13,10 @@ use super::cluster::{Cluster, Subject};
 
 /// The number of trace lines that a failure prints.
 const SHOWN_LINES: usize = 12;
-/// The maximum number of nodes, and of groups. A larger cluster could exhaust the memory.
-const MAX_NODES: u32 = 1 << 10;
-const MAX_GROUPS: u32 = 1 << 20;
+/// The most replicas of a cluster, which has one for each node and group. More could exhaust the memory.
+const MAX_REPLICAS: u64 = 1 << 18;
+/// The most pairs of replicas within the groups. Each replica stores all members of its group, and sends to each of them.
+const MAX_PAIRS: u64 = 1 << 22;
 
 /// The settings of one run of [`simulate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,10 +43,13 @@ impl Simulation {
     }
 
     fn check_size(&self) -> Result<(), (Rule, String)> {
-        if (1..=MAX_NODES).contains(&self.nodes) && (1..=MAX_GROUPS).contains(&self.groups) {
+        let replicas = u64::from(self.nodes) * u64::from(self.groups);
+        if (1..=MAX_REPLICAS).contains(&replicas) && replicas * u64::from(self.nodes) <= MAX_PAIRS {
             return Ok(());
         }
-        let limits = format!("a cluster has 1 to {MAX_NODES} nodes, and 1 to {MAX_GROUPS} groups");
+        let limits = format!(
+            "nodes × groups must be 1 to {MAX_REPLICAS}, and nodes × nodes × groups at most {MAX_PAIRS}"
+        );
         Err((Rule::Settings, limits))
     }
 }
