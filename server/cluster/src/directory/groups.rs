@@ -26,6 +26,7 @@ use multiraft_proto::cluster::{
 use tonic::Status;
 
 use super::fences::Fencing;
+use super::replacement::keep_ordinary;
 use super::{Directory, voters_or_default};
 use crate::record::{FIRST_DIRECTORY_ID, label, port};
 use crate::{Change, address, is_directory, is_live, list};
@@ -316,6 +317,7 @@ impl Directory {
         }
         let mut new = old.clone();
         new.name = request.name.clone().unwrap_or(new.name);
+        keep_ordinary(old, &mut new);
         let policy = new.policy.insert(merged_policy(old.policy, request.policy));
         for setting in request.unset() {
             match setting {
@@ -549,6 +551,7 @@ impl Directory {
             (new.purge_at_millis, new.purge_in_millis) = (0, 0);
             if !request.name.is_empty() {
                 new.name.clone_from(&request.name);
+                keep_ordinary(old, &mut new);
             }
             self.clear_port_if_taken(&mut new);
         }

@@ -42,6 +42,16 @@ pub fn is_import(group: &GroupRecord) -> bool {
     group.predecessor != 0 && !is_sealed(group) && group.name == import_name(group.group_id)
 }
 
+/// Keeps a group that gets a new name from becoming an import again. Call it whenever an operator may have changed a name.
+///
+/// A former import still has its `predecessor`, so only its name distinguishes it from an import. If it returns to the name of its
+/// import, it loses that field instead. A group that has not started keeps the field, because it still waits for its data.
+pub(super) fn keep_ordinary(old: &GroupRecord, new: &mut GroupRecord) {
+    if old.name != new.name && is_import(new) && new.state() != State::Creating {
+        new.predecessor = 0;
+    }
+}
+
 pub(super) fn refuse<T>(why: String) -> Result<T, Status> {
     Err(Status::failed_precondition(why))
 }
@@ -155,7 +165,11 @@ impl Directory {
             ));
         }
         let mut cluster = self.cluster();
-        let id = allocate_group_id(&mut cluster)?;
+        let mut id = allocate_group_id(&mut cluster)?;
+        // An operator may have given the import's name to an ordinary group.
+        while self.is_name_reserved(&import_name(id)) {
+            id = allocate_group_id(&mut cluster)?;
+        }
         let new = GroupRecord {
             group_id: id,
             tenant_id: id,
@@ -172,6 +186,10 @@ impl Directory {
         let leftovers = self.catalog.groups().filter(|group| is_leftover(group));
         change.groups.extend(leftovers.cloned().map(to_tombstone));
         Ok(change)
+    }
+
+    fn is_name_reserved(&self, name: &str) -> bool {
+        !self.catalog.named(name).is_empty() || self.catalog.former_name_holder(name).is_some()
     }
 
     /// Seals `old` in favour of the import that the request names. A forced request swaps the two groups at once.

@@ -5,6 +5,7 @@ use multiraft_proto::cluster::submit_request::Order;
 use multiraft_proto::cluster::{ReplaceGroupRequest, UndeleteGroupRequest};
 
 use super::*;
+use crate::internal::is_backed_up;
 use crate::internal::leading::{Completion, completion, needs_reports};
 use crate::record::port;
 
@@ -252,6 +253,76 @@ fn a_new_import_purges_an_earlier_one_unless_it_was_renamed() {
         assert!(purges(&directory), "{tenant:?}");
         edit(&mut directory, id, |it| it.name = "kept".to_owned());
         assert!(!purges(&directory), "{tenant:?}");
+    }
+}
+
+/// Records an import for a tenant, and lets it get its voters. Returns its id.
+fn filled_import(directory: &mut Directory, tenant: (&str, u32)) -> u32 {
+    let change = import(directory, tenant, 0).unwrap();
+    let id = change.groups[0].group_id;
+    write(directory, change);
+    pass(directory, 10, &[]);
+    id
+}
+
+fn rename(directory: &mut Directory, id: u32, name: &str) {
+    let change = directory.update_group(&with_name(&id.to_string(), name));
+    write(directory, change.unwrap());
+    pass(directory, 2, &[]);
+}
+
+#[test]
+fn a_restored_group_with_the_name_of_its_import_is_backed_up() {
+    for tenant in [("t0", 0), ("a", 7)] {
+        for is_undeleted in [false, true] {
+            let mut directory = cluster(3, 1);
+            let id = filled_import(&mut directory, tenant);
+            let change = import(&directory, tenant, id);
+            write(&mut directory, change.unwrap());
+            pass(&mut directory, 5, &[]);
+            assert_eq!(directory.catalog.named(tenant.0), [id]);
+            let name = format!("restoring-{id}");
+            if is_undeleted {
+                delete(&mut directory, tenant.0);
+                pass(&mut directory, 2, &[]);
+                let change = directory.undelete_group(&UndeleteGroupRequest {
+                    group: id.to_string(),
+                    name: name.clone(),
+                });
+                write(&mut directory, change.unwrap());
+            } else {
+                rename(&mut directory, id, &name);
+            }
+            let group = directory.catalog.find(&name).unwrap();
+            assert!(is_backed_up(group), "{is_undeleted}: {group:?}");
+        }
+    }
+}
+
+#[test]
+fn a_kept_import_is_not_purged_after_it_gets_its_first_name_again() {
+    for tenant in [("t0", 0), ("a", 7)] {
+        let mut directory = cluster(3, 1);
+        let id = filled_import(&mut directory, tenant);
+        let name = format!("restoring-{id}");
+        // A rename to the same name leaves the group an import.
+        for (name, is_purged) in [(&*name, true), ("kept", false), (&*name, false)] {
+            rename(&mut directory, id, name);
+            let groups = import(&directory, tenant, 0).unwrap().groups;
+            let purges = groups.iter().any(|it| it.state() == State::Purged);
+            assert_eq!(purges, is_purged, "{tenant:?} {name}");
+        }
+    }
+}
+
+#[test]
+fn a_group_with_the_name_of_the_next_import_blocks_no_restore() {
+    for tenant in [("t0", 0), ("a", 7)] {
+        let mut directory = cluster(3, 1);
+        let name = format!("restoring-{}", FIRST_GROUP_ID + 2);
+        create(&mut directory, std::slice::from_ref(&name)).unwrap();
+        assert_eq!(filled_import(&mut directory, tenant), FIRST_GROUP_ID + 3);
+        assert!(is_backed_up(directory.catalog.find(&name).unwrap()));
     }
 }
 
