@@ -6,6 +6,7 @@ mod clocks;
 mod credentials;
 mod disasters;
 mod first_use;
+mod founding;
 mod recovery;
 mod rollbacks;
 mod seats;

@@ -285,15 +285,31 @@ impl Agent {
 
     /// Runs `cluster init`: creates the directory on this node, unless the node is enrolled already, and then runs an adoption.
     pub async fn init(&self, request: InitRequest) -> Result<AdoptResponse, Status> {
-        let mut adopt_request = AdoptRequest {
+        let adopt_request = AdoptRequest {
             raft_addresses: request.raft_addresses.clone(),
             is_dry_run: request.is_dry_run,
         };
-        if self.is_enrolled() {
-            // An `Order` is a request to the directory's leader.
-            let outcome = self.submit(Order::Adopt(adopt_request)).await?;
-            return Ok(outcome.adoption.unwrap_or_default());
+        let initialising = self.initialising.lock().await;
+        if !self.is_enrolled()
+            && let Some(response) = self
+                .create_directory(&request, adopt_request.clone())
+                .await?
+        {
+            return Ok(response);
         }
+        drop(initialising);
+        // An `Order` is a request to the directory's leader.
+        let outcome = self.submit(Order::Adopt(adopt_request)).await?;
+        Ok(outcome.adoption.unwrap_or_default())
+    }
+
+    /// Creates a directory with this node and the nodes of `adopt_request`. Returns `None` if another directory has enrolled this
+    /// node meanwhile, for example through `--join`.
+    async fn create_directory(
+        &self,
+        request: &InitRequest,
+        mut adopt_request: AdoptRequest,
+    ) -> Result<Option<AdoptResponse>, Status> {
         // The nodes in `--join` are checked too. If they have a directory, this node must not create a second one.
         let join = self.node.gate.settings().join.iter();
         adopt_request
@@ -307,16 +323,18 @@ impl Agent {
             .await?;
         let response = self.check_adoptable(&descriptions, request.is_dry_run)?;
         let directory_id = rand::random();
-        let records = initial_records(directory_id, &request, self.id(), response.nodes.clone())?;
+        let records = initial_records(directory_id, request, self.id(), response.nodes.clone())?;
         if request.is_dry_run {
-            return Ok(response);
+            return Ok(Some(response));
         }
-        self.enrol_in_new_directory(records).await?;
+        if !self.enrol_in_new_directory(records).await? {
+            return Ok(None);
+        }
         // The records already list the adopted nodes, so the following order adds none. It makes the directory's new leader send the
         // records to those nodes, and returns when they have reported back.
         self.submit(Order::Adopt(AdoptRequest::default())).await?;
         self.await_group_records(&descriptions).await;
-        Ok(response)
+        Ok(Some(response))
     }
 
     /// Creates a directory that has only this node, unless the node is enrolled.
@@ -325,16 +343,17 @@ impl Agent {
         let own = with_missing_addresses(self.own_record(), &self.own_address(&request.host)?);
         let directory_id = rand::random();
         let records = initial_records(directory_id, request, self.id(), vec![own])?;
-        self.enrol_in_new_directory(records).await
+        self.enrol_in_new_directory(records).await.map(drop)
     }
 
-    /// Enrols this node in the directory that it creates, unless it is enrolled already.
-    async fn enrol_in_new_directory(&self, records: Records) -> Result<(), Status> {
+    /// Enrols this node in the directory that it creates. Returns false if the node is enrolled already.
+    async fn enrol_in_new_directory(&self, records: Records) -> Result<bool, Status> {
         let _enrolling = self.enrolling.lock().await;
         if self.is_enrolled() {
-            return Ok(());
+            return Ok(false);
         }
-        self.enrol(records).await
+        self.enrol(records).await?;
+        Ok(true)
     }
 
     /// Returns this node's Raft address. The sources are, in order of preference: the advertised address, the memberships of the

@@ -83,6 +83,8 @@ pub(crate) struct Agent {
     last_barrier: tokio::sync::Mutex<Option<(Instant, Result<(), Status>)>>,
     /// Locked while a replica is exported to a file, so that two exports do not count on the same free space.
     exporting: tokio::sync::Mutex<()>,
+    /// Locked during `cluster init`, so that a concurrent call finds the new directory and adopts its own nodes into it.
+    initialising: tokio::sync::Mutex<()>,
     /// Locked while the node enrols, or creates or recovers the directory.
     ///
     /// The value is the last claim on this node. A procedure that enrols several nodes at once first reserves ("claims") each of them.
@@ -120,6 +122,7 @@ impl Agent {
             new_replicas: Notify::new(),
             last_barrier: tokio::sync::Mutex::default(),
             exporting: tokio::sync::Mutex::default(),
+            initialising: tokio::sync::Mutex::default(),
             enrolling: tokio::sync::Mutex::default(),
         })
     }

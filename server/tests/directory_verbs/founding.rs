@@ -1,0 +1,31 @@
+//! `cluster init` succeeds only if it has enrolled each of its nodes.
+
+use multiraft_proto::cluster::directory_client::DirectoryClient;
+use multiraft_proto::cluster::{InitRequest, SurveyRequest};
+
+use crate::support::cli::{multiraft, until};
+use crate::support::{Cluster, Process};
+
+#[tokio::test]
+async fn concurrent_calls_at_one_node_enrol_the_nodes_of_both() {
+    let cluster = Cluster::start(3);
+    let nodes: Vec<_> = cluster.nodes.iter().collect();
+    until("the first node reaches the others", || {
+        multiraft(&nodes, &["cluster", "init", "--dry-run"])
+    })
+    .await;
+    let mut directory = DirectoryClient::new(cluster.nodes[0].channel().await);
+    let init = async |other: &Process| {
+        let request = InitRequest {
+            raft_addresses: vec![format!("127.0.0.1:{}", other.raft_port)],
+            host: "127.0.0.1".to_owned(),
+            ..InitRequest::default()
+        };
+        directory.clone().init(request).await.unwrap();
+    };
+    tokio::join!(init(&cluster.nodes[1]), init(&cluster.nodes[2]));
+    let survey = directory.survey(SurveyRequest {}).await.unwrap();
+    let nodes = survey.into_inner().nodes.into_iter();
+    let ids: Vec<_> = nodes.map(|node| node.record.unwrap().node_id).collect();
+    assert_eq!(ids, [1, 2, 3]);
+}
