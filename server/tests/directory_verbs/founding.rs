@@ -3,7 +3,7 @@
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{InitRequest, SurveyRequest};
 
-use crate::support::cli::{multiraft, until};
+use crate::support::cli::{done, multiraft, refused, until};
 use crate::support::{Cluster, Process};
 
 #[tokio::test]
@@ -28,4 +28,17 @@ async fn concurrent_calls_at_one_node_enrol_the_nodes_of_both() {
     let nodes = survey.into_inner().nodes.into_iter();
     let ids: Vec<_> = nodes.map(|node| node.record.unwrap().node_id).collect();
     assert_eq!(ids, [1, 2, 3]);
+}
+
+#[test]
+fn two_nodes_with_one_id_are_refused_and_a_repeated_endpoint_is_not() {
+    let (cluster, dir) = (Cluster::start(2), tempfile::tempdir().unwrap());
+    let (first, second) = (&cluster.nodes[0], &cluster.nodes[1]);
+    for id in [1, 2] {
+        let twin = Process::spawn(id, dir.path().join(format!("twin-{id}")), Vec::new());
+        let text = refused(&[first, second, &twin], &["cluster", "init"]);
+        assert!(text.contains(&format!("both have the id {id}")), "{text}");
+    }
+    let text = done(&[first, second, first, second], &["cluster", "init"]);
+    assert!(text.contains("1 2 are enrolled"), "{text}");
 }

@@ -3,6 +3,8 @@
 //! The directory is the Raft group that stores the records of a cluster's nodes and groups. It starts on one node, the founder.
 //! A node is *enrolled* once the directory has a record of it. The `Adopt` call enrols a running node together with its groups.
 
+use std::collections::BTreeMap;
+
 use multiraft_proto::cluster::{AdoptRequest, AdoptResponse, InitRequest};
 use multiraft_proto::node::MemberConfig;
 use tonic::Code;
@@ -20,14 +22,29 @@ pub async fn init(mut request: InitRequest, options: &Options) -> Result<AdoptRe
     let what = "cluster init";
     let first = options.first_endpoint()?;
     let founder = Client::connect(first, options).await?;
-    let founder_id = founder.status(&[]).await?.node_id;
+    let founder_status = founder.status(&[]).await?;
+    let founder_id = founder_status.node_id;
+    // The first endpoint with each node id, and its incarnation, which is the random id of its data directory.
+    let mut seen = BTreeMap::from([(founder_id, (first, founder_status.incarnation))]);
     request.host = host_of(first);
     // A client of the directory for each further endpoint that is enrolled already.
     let mut directories = Vec::new();
     for endpoint in &options.endpoints[1..] {
         let other = Client::connect(endpoint, options).await?;
         let status = other.status(&[]).await?;
-        if status.node_id != founder_id {
+        let id = status.node_id;
+        // The founder reaches its peers by their ids, so it would find only one of two nodes with the same id.
+        let (earlier, incarnation) = *seen.entry(id).or_insert((endpoint, status.incarnation));
+        if incarnation != status.incarnation {
+            return Err(Error::Refused {
+                what,
+                message: format!(
+                    "the nodes at {earlier} and {endpoint} both have the id {id}: start one of them with another --node and an \
+                     empty data directory"
+                ),
+            });
+        }
+        if id != founder_id {
             request
                 .raft_addresses
                 .push(without_wildcard_host(&status.raft_address, endpoint));
