@@ -1,6 +1,7 @@
 //! Which group and which endpoint a command uses.
 
 use std::convert::Infallible;
+use std::future::{Ready, ready};
 
 use hyper::body::Incoming;
 use hyper::server::conn::http2::Builder;
@@ -9,8 +10,10 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use multiraft_server::etcd::BackendError;
 use multiraft_tests_harness::free_ports;
 use tokio::net::TcpListener;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::server::{Grpc, UnaryService};
+use tonic::{Request, Response, Status, TimeoutExpired};
+use tonic_prost::ProstCodec;
 
 use crate::support::cli::{bootstrap, done, multiraft, multiraft_within, refused, until};
 use crate::support::load::put_soon;
@@ -196,4 +199,54 @@ async fn decommission_asks_the_peers_and_fails_if_one_is_down() {
     let a = &cluster.nodes[0];
     let text = refused(&[a], &["node", "decommission", "4"]);
     assert!(text.contains("no answer from node 3:"), "{text}");
+}
+
+/// Responds to any call with an empty message.
+struct EmptyResponse;
+
+impl UnaryService<()> for EmptyResponse {
+    type Response = ();
+    type Future = Ready<Result<Response<()>, Status>>;
+
+    fn call(&mut self, _: Request<()>) -> Self::Future {
+        ready(Ok(Response::new(())))
+    }
+}
+
+/// A server whose overview shows no problem, and which fails every survey with this error.
+async fn failing_surveys(error: Status) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let service = service_fn(move |request: hyper::Request<Incoming>| {
+        let error = error.clone();
+        async move {
+            if request.uri().path().ends_with("/Survey") {
+                return Ok::<_, Infallible>(error.into_http::<Body>());
+            }
+            let mut grpc = Grpc::new(ProstCodec::<(), ()>::default());
+            Ok(grpc.unary(EmptyResponse, request).await)
+        }
+    });
+    tokio::spawn(async move {
+        let stream = TokioIo::new(listener.accept().await.unwrap().0);
+        let connection = Builder::new(TokioExecutor::new()).serve_connection(stream, service);
+        connection.await.ok();
+    });
+    address
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_check_fails_if_no_endpoint_reports_on_the_directory() {
+    let check = "cluster status --check";
+    let timeout = Status::cancelled(TimeoutExpired(()).to_string());
+    let text = error(&failing_surveys(timeout.clone()).await, check);
+    assert!(text.contains("raise --timeout"), "{text}");
+    let text = error(&failing_surveys(Status::internal("broken")).await, check);
+    assert!(text.contains("broken"), "{text}");
+
+    // A release without the Directory service has no directory to check.
+    output(&failing_surveys(Status::unimplemented("")).await, check);
+    let cluster = Cluster::start(1);
+    let (silent, node) = (failing_surveys(timeout).await, address(&cluster.nodes[0]));
+    output(&format!("{silent},{node}"), check);
 }

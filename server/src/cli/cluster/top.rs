@@ -17,7 +17,7 @@ use multiraft_proto::cluster::{SurveyRequest, SurveyResponse};
 use multiraft_proto::console::{
     Activity, Health, Node, OverviewRequest, OverviewResponse, Problem,
 };
-use multiraft_server_client::{Client, Options};
+use multiraft_server_client::{Client, Error, Options};
 use multiraft_server_service::api::console::merge::{durable_entries, is_directory, unpack};
 use owo_colors::{AnsiColors, OwoColorize, Stream};
 
@@ -85,6 +85,8 @@ struct View {
     overview: OverviewResponse,
     /// The cluster's state according to its directory. `None` if that call fails, as it does in a cluster without a directory.
     survey: Option<SurveyResponse>,
+    /// Why the survey is missing, unless the node has responded that it has no directory.
+    survey_failure: Option<Error>,
 }
 
 pub(crate) async fn top(TopArgs { once, connection }: &TopArgs) -> Result<(), Failure> {
@@ -136,9 +138,14 @@ async fn fetch_view(options: &Options) -> Result<View, Failure> {
         client.answer("top", console.overview(OverviewRequest {})),
         client.answer("top", directory.survey(SurveyRequest {}))
     );
+    let (survey, failure) = match survey {
+        Ok(survey) => (Some(survey), None),
+        Err(failure) => (None, Some(failure)),
+    };
     Ok(View {
         overview: overview?,
-        survey: survey.ok(),
+        survey,
+        survey_failure: failure.filter(|failure| !failure.is_without_directory()),
     })
 }
 
@@ -197,7 +204,8 @@ fn group_name(id: u32, name: &str) -> String {
 }
 
 /// Returns all lines of the screen: problems, nodes, replica moves, backup, health map and recent activity.
-fn screen(View { overview, survey }: &View, width: usize) -> Vec<String> {
+fn screen(view: &View, width: usize) -> Vec<String> {
+    let (overview, survey) = (&view.overview, &view.survey);
     let mut lines = problems(&overview.problems, width);
     lines.push(String::new());
     if let Some(survey) = survey {

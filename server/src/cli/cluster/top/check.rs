@@ -13,11 +13,16 @@ pub(crate) async fn check(connection: &ConnectionArgs) -> Result<(), Failure> {
     // An output error is returned only if there is no outage. Otherwise a closed pipe, whose exit code is 0, would hide the outage.
     let printed = print_once(&view, connection);
     let what = "cluster status";
-    describe_outage(&view).map_or(printed, |message| Err(Failure::Refused { what, message }))
+    if let Some(message) = describe_outage(&view) {
+        return Err(Failure::Refused { what, message });
+    }
+    // Without the survey, the directory may have no leader.
+    view.survey_failure
+        .map_or(printed, |failure| Err(failure.into()))
 }
 
-/// Returns the view (the data for one screen) from the first endpoint that reaches a majority of the nodes. If no endpoint does, the
-/// view comes from the endpoint that reaches the most nodes.
+/// Returns the first view (the data for one screen) that is *conclusive*: its endpoint reaches a majority of the nodes, and its survey
+/// has not failed. If no view is conclusive, the result comes from the endpoint that reaches the most nodes.
 ///
 /// The first endpoint alone is not enough: a partitioned node would report an outage of groups that the other endpoints still serve.
 async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
@@ -29,14 +34,17 @@ async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
             .filter(|node| node.silence.is_empty())
             .count()
     };
+    let is_conclusive = |view: &View| {
+        2 * responding_nodes(view) > view.overview.nodes.len() && view.survey_failure.is_none()
+    };
     let mut best_view = fetch_view(&options).await?;
     for endpoint in std::mem::take(&mut options.endpoints).into_iter().skip(1) {
-        if 2 * responding_nodes(&best_view) > best_view.overview.nodes.len() {
+        if is_conclusive(&best_view) {
             break;
         }
         options.endpoints = vec![endpoint];
         if let Ok(view) = fetch_view(&options).await
-            && responding_nodes(&view) > responding_nodes(&best_view)
+            && (is_conclusive(&view) || responding_nodes(&view) > responding_nodes(&best_view))
         {
             best_view = view;
         }
@@ -46,7 +54,8 @@ async fn most_complete_view(mut options: Options) -> Result<View, Failure> {
 
 /// Returns a message if a group cannot accept writes, if a running node has lost a replica, or if the directory (the cluster's metadata
 /// group) has no leader.
-fn describe_outage(View { overview, survey }: &View) -> Option<String> {
+fn describe_outage(view: &View) -> Option<String> {
+    let (overview, survey) = (&view.overview, &view.survey);
     // `unpack` decodes each group's id and health.
     let states = overview.groups.iter().flat_map(unpack);
     let leaderless = states.filter(|(_, health)| *health == Health::NoLeader);

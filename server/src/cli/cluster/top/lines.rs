@@ -48,6 +48,7 @@ mod tests {
         let view = View {
             overview,
             survey: None,
+            survey_failure: None,
         };
         let text = owo_colors::with_override(false, || screen(&view, 80).join("\n"));
         assert!(
