@@ -227,6 +227,7 @@ pub(super) fn of_cluster(
         .filter_map(|node| Some(about(node.node_id, of_node(node, nodes, directory)?)))
         .collect();
     let responding = nodes.iter().filter(|node| node.silence.is_empty());
+    problems.extend(responding.clone().filter_map(of_certificates));
     problems.extend(responding.clone().flat_map(conflict::of_node));
     problems.extend(responding.clone().filter_map(clock::of_node));
     problems.extend(responding.clone().filter_map(memory::of_node));
@@ -368,7 +369,7 @@ fn of_silent_node(node: &Node, nodes: &[Node], state: Option<&NodeState>) -> Pro
     )
 }
 
-/// Returns the most severe problem of a node, if it has one. The problems of its groups are not considered.
+/// Returns the most severe problem of a node, if it has one. Its certificates and its groups are not considered.
 fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option<Problem> {
     let id = node.node_id;
     let state = directory.and_then(|directory| directory.state(id));
@@ -399,46 +400,50 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
         )]
     };
     let free_bytes_if_low = node.log.filter(is_disk_low).map(|log| log.free_bytes);
-    match (node.condition(), node.certificate_days, free_bytes_if_low) {
-        (NodeCondition::Failed, ..) => node_problem(
+    match (node.condition(), free_bytes_if_low) {
+        (NodeCondition::Failed, _) => node_problem(
             Health::Damaged,
             "has failed",
             "Its log or its store has failed. It serves nothing until it restarts. `serve` does so once the disk works.",
             check_disk(),
         ),
-        (NodeCondition::Stuck, ..) => node_problem(
+        (NodeCondition::Stuck, _) => node_problem(
             Health::Damaged,
             "is stuck",
             "Its disk hangs, fails or is too slow. It hands over its groups until the disk works again.",
             check_disk(),
         ),
-        (NodeCondition::DiskFull, ..) => node_problem(
+        (NodeCondition::DiskFull, _) => node_problem(
             Health::Quota,
             "has a full disk",
             "It stores no writes, and goes on by itself when there is room.",
             free_space(),
         ),
-        (NodeCondition::Serving, Some(days @ ..CERTIFICATE_DAYS), _) => {
-            let cause = if days < 0 {
-                "A certificate has expired.".to_owned()
-            } else {
-                format!("Days until a certificate expires: {days}.")
-            };
-            let renew = remedy(
-                "Move the old files away, make new ones, and copy them to the node. It needs no restart.",
-                format!("multiraft certs node --node {id} --host HOST"),
-            );
-            node_problem(Health::Quota, "needs new certificates", &cause, vec![renew])
-        }
-        (NodeCondition::Serving, _, Some(free)) => node_problem(
+        (NodeCondition::Serving, Some(free)) => node_problem(
             Health::Quota,
             "is running out of disk",
             &format!("{} are free.", ByteSize(free)),
             free_space(),
         ),
         // The remaining possible problem is that the node's reports do not reach the directory's leader.
-        (NodeCondition::Serving, ..) => planner::unheard(id, state?),
+        (NodeCondition::Serving, None) => planner::unheard(id, state?),
     }
+}
+
+/// Returns the problem of a node with a certificate that has expired, or expires soon.
+fn of_certificates(node: &Node) -> Option<Problem> {
+    let id = node.node_id;
+    let cause = match node.certificate_days? {
+        ..0 => "A certificate has expired.".to_owned(),
+        days @ 0..CERTIFICATE_DAYS => format!("Days until a certificate expires: {days}."),
+        _ => return None,
+    };
+    let renew = remedy(
+        "Move the old files away, make new ones, and copy them to the node. It needs no restart.",
+        format!("multiraft certs node --node {id} --host HOST"),
+    );
+    let title = format!("Node {id} needs new certificates");
+    Some(about(id, problem(Health::Quota, title, cause, vec![renew])))
 }
 
 /// Whether the disk is short of space. At least half must be used, so that a small volume is not always reported.
@@ -447,4 +452,36 @@ fn of_node(node: &Node, nodes: &[Node], directory: Option<&Directory>) -> Option
 fn is_disk_low(log: &multiraft_proto::admin::LogStatus) -> bool {
     let is_half_used = log.capacity_bytes == 0 || log.free_bytes < log.capacity_bytes / 2;
     is_half_used && (1..LOW_DISK_BYTES).contains(&log.free_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use multiraft_proto::admin::LogStatus;
+
+    use super::*;
+
+    #[test]
+    fn a_problem_of_the_disk_and_an_expiring_certificate_are_both_listed() {
+        for (condition, disk_title) in [
+            (NodeCondition::Serving, "Node 1 is running out of disk"),
+            (NodeCondition::DiskFull, "Node 1 has a full disk"),
+            (NodeCondition::Stuck, "Node 1 is stuck"),
+            (NodeCondition::Failed, "Node 1 has failed"),
+        ] {
+            let nodes = [Node {
+                node_id: 1,
+                condition: condition.into(),
+                certificate_days: Some(CERTIFICATE_DAYS - 1),
+                log: Some(LogStatus {
+                    free_bytes: LOW_DISK_BYTES - 1,
+                    ..LogStatus::default()
+                }),
+                ..Node::default()
+            }];
+            let (at_quota, alarmed) = (BTreeMap::new(), BTreeSet::new());
+            let problems = of_cluster(&nodes, &[], &at_quota, &alarmed, |_| None, None);
+            let titles: Vec<_> = problems.iter().map(|problem| &problem.title).collect();
+            assert_eq!(titles, [disk_title, "Node 1 needs new certificates"]);
+        }
+    }
 }
