@@ -147,6 +147,14 @@ fn the_program_name_stands_for_the_subcommand() {
 }
 
 #[test]
+fn a_url_with_any_port_may_end_with_a_slash() {
+    for port in [0, 2379] {
+        let url = format!("http://localhost:{port}/").parse();
+        assert_eq!(url, Ok(url::Url::local(port)));
+    }
+}
+
+#[test]
 fn a_unix_url_opens_no_tcp_port() {
     let line = "--listen-client-urls http://a:0,unix://b:0,unixs://c:0 --listen-metrics-urls http://a:1,unix://d:0";
     let setup = setup(line).expect("it is valid");

@@ -36,6 +36,7 @@ impl FromStr for Url {
             .ok_or("write a URL, as in http://10.0.0.1:2379")?;
         // Port 0 means any free port. `parse_host` rejects it, so the URL is parsed with port 1 in its place.
         let with_dummy_port = rest
+            .trim_end_matches('/')
             .strip_suffix(":0")
             .map(|host| format!("{scheme}://{host}:1"));
         let (host, port) = parse_host(with_dummy_port.as_deref().unwrap_or(text))?;
