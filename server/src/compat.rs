@@ -2,10 +2,13 @@
 //!
 //! In `pub use A as B`, `A` is the current name and `B` is the released one. Each item is re-exported by name. Re-exporting a whole
 //! module would also publish every item that is added to it later.
+//!
+//! The private module `responses` reads the errors of released nodes.
 
 pub(crate) mod certs_command;
 pub(crate) mod command_line;
 pub(crate) mod new_member;
+pub(crate) mod responses;
 
 /// Role-based access control on a node.
 pub mod access {

@@ -24,7 +24,7 @@ use multiraft_server_service::groups::route::Routes;
 use tonic::transport::Uri;
 use tonic::{Request, Response, Status};
 
-use crate::status_message;
+use crate::compat::responses;
 
 /// A connection to one group, through one endpoint at a time.
 pub(crate) struct KeyClient<'a> {
@@ -235,7 +235,7 @@ fn group_reported_missing(failure: &Error) -> Option<GroupRef> {
     // The node's group domain is unknown, so everything after the first label is taken as that domain.
     let (_, domain) = host.split_once('.')?;
     let group = group_in_domain(&host, domain)?;
-    status_message::reports_missing_group(status, &group).then_some(group)
+    responses::reports_missing_group(status, &group).then_some(group)
 }
 
 /// Returns the group that a host name selects on a node whose `--group-domain` is `domain`.

@@ -16,7 +16,6 @@ pub mod log_repair;
 pub mod log_tool;
 pub mod program;
 pub mod serve;
-mod status_message;
 pub mod stop;
 
 pub use compat::*;

@@ -26,7 +26,7 @@ use tonic::transport::{Endpoint, Uri};
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::cluster::find_replica_via;
-use crate::status_message::is_timer_expired;
+use crate::compat::is_timer_expired;
 use crate::text::escape;
 use crate::tls::ClientTls;
 use crate::{Error, Failover, GROUP_METADATA, GroupRef, Options, Warning, dial};

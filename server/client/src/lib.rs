@@ -11,6 +11,7 @@
 pub mod address;
 mod client;
 pub mod cluster;
+mod compat;
 mod dial;
 mod error;
 #[doc(hidden)]
@@ -24,7 +25,6 @@ pub mod groups;
 #[doc(hidden)]
 pub mod import;
 mod options;
-mod status_message;
 mod survey;
 pub mod text;
 pub mod tls;

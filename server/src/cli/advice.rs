@@ -10,7 +10,7 @@ use multiraft_server_client::etcd_error::EtcdError;
 use tonic::{Code, Status};
 
 use super::failure::chain;
-use crate::status_message;
+use crate::compat::responses;
 
 const UNKNOWN_OUTCOME: &str =
     "a write may have taken effect, or may do so later: read before you repeat it";
@@ -60,6 +60,11 @@ fn is_refused_certificate(cause: &str) -> bool {
     alert.is_some_and(|(_, alert)| names.iter().any(|name| alert.contains(name)))
 }
 
+/// Whether the HTTP/2 library has rejected a frame, as it does when the server speaks another protocol. The text is that library's.
+fn is_invalid_frame(status: &Status) -> bool {
+    status.message().contains("frame with invalid size")
+}
+
 fn is_write(what: &str) -> bool {
     matches!(what, "put" | "del" | "txn")
 }
@@ -83,17 +88,17 @@ pub(super) fn for_status(what: &str, status: &Status) -> Option<&'static str> {
         return Some(REFUSED_CERTIFICATE);
     }
     // The node's message already tells the user what to do.
-    if status_message::includes_advice(status) {
+    if responses::includes_advice(status) {
         return None;
     }
     let concerns_directory = what.starts_with("cluster ") || what.starts_with("node ");
     Some(match status.code() {
-        Code::Unavailable if status_message::suggests_other_node(status) => OTHER_NODE,
+        Code::Unavailable if responses::suggests_other_node(status) => OTHER_NODE,
         Code::Unavailable | Code::NotFound if concerns_directory => "look at `multiraft node list`",
         // These two codes come from the transport: the server has stopped, is not a node, or expects Raft or TLS on that port.
         Code::Unknown | Code::Cancelled if is_write(what) => CLOSED_DURING_WRITE,
         Code::Unknown | Code::Cancelled => CONNECTION_CLOSED,
-        _ if status_message::reports_invalid_frame(status) => WRONG_PROTOCOL,
+        _ if is_invalid_frame(status) => WRONG_PROTOCOL,
         _ if concerns_directory => return None,
         Code::Unavailable => NO_QUORUM,
         Code::DeadlineExceeded => for_timeout(what),

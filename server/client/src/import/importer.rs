@@ -12,8 +12,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response};
 
 use super::refused;
+use crate::compat::is_import_without_group;
 use crate::groups::own_member;
-use crate::status_message::is_import_without_group;
 use crate::{Client, Error};
 
 /// The number of snapshot parts that are read ahead.

@@ -1,8 +1,9 @@
-//! Recognises the gRPC errors that can only be identified by their message text.
+//! Converts the error responses of released nodes to typed facts.
 //!
-//! Each of these errors shares its status code with unrelated errors. They come from tonic or from nodes of earlier releases, so no
-//! metadata can be added to them. [`crate::etcd_error`] matches the text of etcd's errors for the same reason. No other code in this
-//! crate depends on the text of a status.
+//! Each of these errors shares its status code with unrelated errors, and has no metadata, so this module reads the message text.
+//! A new cause gets a code or metadata, never a text.
+//!
+//! No other module of this crate decides by the text of a node's error. [`crate::etcd_error`] decodes etcd's errors.
 
 use tonic::{Code, Status, TimeoutExpired};
 

@@ -1,34 +1,38 @@
-//! Finds the cause of a failed call from the message text of its gRPC status.
+//! Converts the error responses of released nodes to typed facts.
 //!
-//! The command line uses the cause to choose its advice, and to fail over to another endpoint. It has to match on the text, because
-//! a node's Rust error type is not transmitted, and released nodes send no code or metadata that distinguishes these causes.
+//! Released nodes send no code or metadata that distinguishes these causes, so this module reads the message text. Nodes must keep
+//! these texts, because released clients read them too. A new cause gets a code or metadata, never a text.
 //!
-//! This is the only module of the program that matches on a node's messages. The client library's `EtcdError` decodes etcd's errors.
+//! No other module of this crate decides by the text of a node's error. The client library's `EtcdError` decodes etcd's errors.
 
 use multiraft_server_client::GroupRef;
+use multiraft_server_service::error::ELSEWHERE;
 use tonic::{Code, Status};
 
-/// Whether the node has responded that it lacks this group. `NOT_FOUND` alone could also refer to a lease, for example.
+/// Whether the node has responded that it lacks this group.
+///
+/// `NOT_FOUND` alone could also refer to a lease, for example. The space after the group distinguishes group 7 from group 71.
 pub(crate) fn reports_missing_group(status: &Status, group: &GroupRef) -> bool {
     status.code() == Code::NotFound && status.message().contains(&format!("group {group} "))
 }
 
 /// Whether the message already says what to do: run a `multiraft` command, or retry after a group was renamed or replaced.
+///
+/// Advice has no field of its own, and comes with any code.
 pub(crate) fn includes_advice(status: &Status) -> bool {
     let message = status.message();
     message.contains("`multiraft ") || message.ends_with("replaced: try again")
 }
 
-/// Whether the node says that another node can serve the call. The metadata key `ELSEWHERE` means the same, but only some of these
-/// statuses have it.
+/// Whether the node says that another node can serve the call.
+///
+/// Only some of these statuses have the metadata key [`ELSEWHERE`], which also promises that the call had no effect. The others
+/// have one of two phrases.
 pub(crate) fn suggests_other_node(status: &Status) -> bool {
     let message = status.message();
-    message.contains("ask another node") || message.contains("ask a node")
-}
-
-/// Whether the HTTP/2 library has rejected a frame, as it does when the server speaks another protocol.
-pub(crate) fn reports_invalid_frame(status: &Status) -> bool {
-    status.message().contains("frame with invalid size")
+    status.metadata().contains_key(ELSEWHERE)
+        || message.contains("ask another node")
+        || message.contains("ask a node")
 }
 
 #[cfg(test)]
@@ -58,6 +62,8 @@ mod tests {
         assert!(!reports_missing_group(&moved, &GroupRef::Id(GroupId(71))));
         assert!(suggests_other_node(&moved));
         assert!(suggests_other_node(&BackendError::Fenced.into()));
+        let flagged = Status::with_metadata(moved.code(), "", moved.metadata().clone());
+        assert!(suggests_other_node(&flagged));
         assert!(!suggests_other_node(&BackendError::NoLeader.into()));
     }
 }
