@@ -3,17 +3,12 @@
 use multiraft_proto::cluster::directory_client::DirectoryClient;
 use multiraft_proto::cluster::{InitRequest, SurveyRequest};
 
-use crate::support::cli::{done, multiraft, refused, until};
+use crate::support::cli::{done, refused};
 use crate::support::{Cluster, Process};
 
 #[tokio::test]
 async fn concurrent_calls_at_one_node_enrol_the_nodes_of_both() {
     let cluster = Cluster::start(3);
-    let nodes: Vec<_> = cluster.nodes.iter().collect();
-    until("the first node reaches the others", || {
-        multiraft(&nodes, &["cluster", "init", "--dry-run"])
-    })
-    .await;
     let mut directory = DirectoryClient::new(cluster.nodes[0].channel().await);
     let init = async |other: &Process| {
         let request = InitRequest {

@@ -1,8 +1,13 @@
 //! What a node needs in order to start, and when it reports ready.
 
+use std::time::Instant;
+
+use multiraft_proto::cluster::InitRequest;
+use multiraft_proto::cluster::directory_client::DirectoryClient;
+
 use crate::support::cli::make_leader;
-use crate::support::pages::{page, until_page};
-use crate::support::{Cluster, Process, group_status, put};
+use crate::support::pages::{page, readiness, until_page};
+use crate::support::{Cluster, PATIENCE, Process, group_status, put};
 
 #[tokio::test]
 async fn a_restarted_node_is_ready_when_its_groups_have_caught_up() {
@@ -36,6 +41,27 @@ async fn a_restarted_node_is_ready_when_its_groups_have_caught_up() {
     cluster.nodes[..2].iter().for_each(Process::resume);
     until_page(three, "/readyz", " 200 ").await;
     assert!(group_status(three, 1).await.unwrap().applied_index >= commit);
+}
+
+#[tokio::test]
+async fn a_node_is_ready_only_when_it_serves_its_peers() {
+    let mut cluster = Cluster::start(2);
+    let mut directory = DirectoryClient::new(cluster.nodes[0].channel().await);
+    let starting = &mut cluster.nodes[1];
+    let request = InitRequest {
+        raft_addresses: vec![format!("127.0.0.1:{}", starting.raft_port)],
+        host: "127.0.0.1".to_owned(),
+        is_dry_run: true,
+        ..InitRequest::default()
+    };
+    starting.launch();
+    // The probes have no pause, because the last steps of a start take only milliseconds.
+    let deadline = Instant::now() + PATIENCE;
+    while let Err(response) = readiness(starting) {
+        assert!(Instant::now() < deadline, "{response}");
+    }
+    let adoption = directory.init(request).await.unwrap().into_inner();
+    assert_eq!(adoption.nodes.len(), 2);
 }
 
 #[tokio::test]

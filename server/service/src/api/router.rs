@@ -1,6 +1,7 @@
 //! Assembles everything that a node serves on its API port: the gRPC services, the web console, and etcd's HTTP pages.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use axum::http::StatusCode;
 use axum::middleware::{self, Next};
@@ -62,7 +63,7 @@ pub(crate) fn serve(
     // This gauge is nonzero once the node's log or state machine has failed.
     let failed = node.host.metrics().fenced.clone();
     let call_metrics = Arc::clone(&metrics.calls);
-    let health_and_metrics_routes = health::router(node.gate.clone(), metrics);
+    let health_and_metrics_routes = health::router(node.gate.clone(), Arc::clone(&metrics));
     // `node.gate` is the entry point through which all services reach the groups.
     let kv_service = KvServer::new(KvService::new(node.gate.clone()))
         .max_decoding_message_size(node.gate.settings().message_bytes());
@@ -95,7 +96,9 @@ pub(crate) fn serve(
     let shutdown = async {
         drop(stopped.await); // a stop was requested, or the node was dropped
     };
-    Ok(tokio::spawn(dispatch::serve(port, dispatcher, shutdown)))
+    let serving = dispatch::serve(port, dispatcher, shutdown);
+    metrics.serves_api.store(true, Ordering::Release);
+    Ok(tokio::spawn(serving))
 }
 
 /// Returns the routes of all gRPC services, except for the KV and console services, which [`serve`] adds.

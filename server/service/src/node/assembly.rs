@@ -125,6 +125,7 @@ impl Node {
             probes: Probes::default(),
             node: parts.clone(),
             cached_series: None.into(),
+            serves_api: false.into(),
         });
         let metrics = listeners::serve_metrics(&settings, &page).await?;
         let (stop, stopped) = oneshot::channel();

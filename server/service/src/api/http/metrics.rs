@@ -11,6 +11,7 @@ mod store;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::http::{StatusCode, Uri, header};
@@ -19,7 +20,7 @@ use futures_util::future::OptionFuture;
 use multiraft_engine::shard::GroupSummary;
 use multiraft_engine::types::GroupId;
 use multiraft_proto::admin::NodeCondition;
-use multiraft_server_cluster::internal::health::Pace;
+use multiraft_server_cluster::internal::health::{Pace, Unready};
 use multiraft_transport::socket::Bound;
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -59,6 +60,8 @@ pub struct Metrics {
     pub(crate) probes: group::Probes,
     /// The cached totals over the groups and the cached series of the cluster, with the time at which both were computed.
     pub(crate) cached_series: Mutex<Option<(Instant, [Registry; 2])>>,
+    /// Whether the node serves its API. The metrics port opens earlier, so that liveness probes pass during a slow start.
+    pub(crate) serves_api: AtomicBool,
 }
 
 impl Metrics {
@@ -179,11 +182,12 @@ impl Metrics {
         let failed = || NodeCondition::Failed.as_str_name().to_owned();
         let failure = match path {
             "/healthz" => self.node.evaluate_health().disk.has_failed.then(failed),
-            "/readyz" => self
-                .node
-                .evaluate_health()
-                .unready
-                .map(|reason| reason.to_string()),
+            "/readyz" => {
+                let is_starting = !self.serves_api.load(Ordering::Acquire);
+                let unready = self.node.evaluate_health().unready;
+                let unready = unready.or(is_starting.then_some(Unready::CatchingUp));
+                unready.map(|reason| reason.to_string())
+            }
             _ => return StatusCode::NOT_FOUND.into_response(),
         };
         match failure {

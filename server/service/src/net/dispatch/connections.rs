@@ -12,8 +12,9 @@ use futures_util::future;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use multiraft_transport::pending::holder;
+use multiraft_transport::tunnel::Tunnel;
 use multiraft_transport::woken::when_woken;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::client::Client;
@@ -74,15 +75,26 @@ enum Closing {
     NodeStopping,
 }
 
-/// Accepts connections until `shutdown` completes, and returns when all of them have ended.
-pub(crate) async fn serve<K: DirectKvService + Send + Sync + 'static>(
+/// Returns a future that accepts connections until `shutdown` completes, and ends when all of them have ended.
+///
+/// The tunnels that peers open after this call wait for that future, as the clients of `listener` do.
+pub(crate) fn serve<K: DirectKvService + Send + Sync + 'static>(
+    listener: Listener,
+    dispatcher: Dispatcher<K>,
+    shutdown: impl Future<Output = ()>,
+) -> impl Future<Output = ()> {
+    let tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
+    accept(listener, tunnels, dispatcher, shutdown)
+}
+
+async fn accept<K: DirectKvService + Send + Sync + 'static>(
     mut listener: Listener,
+    mut tunnels: Option<mpsc::Receiver<Tunnel>>,
     dispatcher: Dispatcher<K>,
     shutdown: impl Future<Output = ()>,
 ) {
     let for_clients = client_builder(dispatcher.admission.limits.concurrent_streams);
     let for_tunnels = tunnel_builder();
-    let mut tunnels = dispatcher.forwarder.as_deref().map(Forwarder::tunnels);
     let dispatcher = Arc::new(dispatcher);
     let (stop, stopping) = watch::channel(());
     let mut shutdown = pin!(shutdown);
