@@ -44,6 +44,8 @@ pub struct Judge {
     hand_overs: BTreeMap<NodeId, u32>,
     warned: BTreeSet<NodeId>,
     last_action: Option<Action>,
+    /// The nodes that had room for puts at their last health step.
+    had_room: BTreeSet<NodeId>,
 }
 
 impl Judge {
@@ -124,6 +126,15 @@ impl World {
         self.free_without_optional_work(id) >= self.nodes[&id].volume.account.floor(priority)
     }
 
+    /// Records the true state that a node is about to report to its peers.
+    pub fn note_room(&mut self, id: NodeId) {
+        if self.has_room(id, Priority::Puts) {
+            self.judge.had_room.insert(id);
+        } else {
+            self.judge.had_room.remove(&id);
+        }
+    }
+
     /// These functions give each rule, and whether it holds.
     fn rules_of_space(&self, id: NodeId) -> [(Rule, bool); 2] {
         let account = &self.nodes[&id].volume.account;
@@ -189,10 +200,11 @@ impl World {
         };
         let has_room = has_quorum_above(Priority::Puts);
         // A connected voter shows its fault only when it misses an entry.
+        // A voter at its floor may fall below it with each put, and get back above it by a compaction before its next step.
         let seems_to_have_room = self.groups[&group].has_quorum(|voter| {
             self.is_connected(id, voter)
                 && self.has_all_entries(voter, group)
-                && self.has_room(voter, Priority::Puts)
+                && (self.has_room(voter, Priority::Puts) || self.judge.had_room.contains(&voter))
         });
         let mut rules = vec![(RESERVE, seems_to_have_room || !is_served(Call::Put))];
         let leader = self.groups[&group].leader.unwrap();

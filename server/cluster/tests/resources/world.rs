@@ -224,6 +224,7 @@ impl World {
                 self.count("returned spare");
             }
             self.compact_logs(id);
+            self.note_room(id);
             self.step_health(id);
         }
         for group in self.group_ids() {
