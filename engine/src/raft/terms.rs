@@ -1,7 +1,7 @@
 //! The checks that each received message passes before its handler runs: the sender's membership, and the rules of terms.
 //!
 //! Terms are Raft's logical clock (Raft §5.1, Figure 2). A replica that sees a newer term adopts it and becomes a follower.
-//! A message of an older term is rejected, and its sender learns the current term.
+//! A message of an older term is rejected, and its sender learns the current term unless a quorum recovery has excluded it.
 //!
 //! A message passes through four steps:
 //!
@@ -36,7 +36,6 @@
 
 use super::Group;
 use super::effects::{ReadOutcome, Refusal};
-use super::extensions::recovery::recovery_count;
 use super::extensions::removal::PeerLog;
 use super::message::{Envelope, Scope};
 use super::read_index::ReadMode;
@@ -129,6 +128,9 @@ impl Group {
     /// Applies the rules of terms (Raft Figure 2, "All Servers"). Returns whether the message is now of the current term and
     /// still needs its handler.
     fn check_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
+        if self.hides_term_from(term) {
+            return false;
+        }
         if term < self.hard_state.term {
             self.on_old_term(from, rpc);
             return false;
@@ -332,8 +334,6 @@ impl Group {
     ) -> bool {
         // The group may have added the sender in a configuration that this replica does not have yet.
         let may_be_new_member = self.leader == Some(from) || self.may_have_stale_configuration();
-        // Each quorum recovery raises the term by a large fixed step, so a term reveals how many recoveries have preceded it.
-        let predates_recovery = recovery_count(term) < recovery_count(self.term());
         match rpc {
             Rpc::Propose {
                 first_request,
@@ -346,13 +346,8 @@ impl Group {
             Rpc::TimeoutNow if self.leader != Some(from) => {} // dropped: only the leader may start a transfer
             Rpc::Join { request, .. } if request.node != from => {} // dropped: only a member may forward a request
             Rpc::JoinRefused(_) if !may_be_new_member => {} // dropped: the sender cannot be the leader
-            // Dropped: the sender is a former member that a quorum recovery has excluded. A response would tell it the current term,
-            // which would allow this:
-            // 1. Other excluded members elect the sender in a higher term.
-            // 2. A survivor restarts and follows the sender, which mixes two diverged logs.
-            _ if predates_recovery && rpc.scope() != Scope::AnyTerm => {}
             // A remaining message passes if its sender may be a new member, or if it is valid in any term. A message of an older term
-            // passes too: it changes nothing, and its sender learns the current term.
+            // passes too: it changes nothing, and `check_term` decides whether its sender learns the current term.
             _ if may_be_new_member || rpc.scope() == Scope::AnyTerm || term < self.term() => {
                 return false;
             }

@@ -71,4 +71,16 @@ impl Group {
         let survivors = self.survivors();
         survivors.is_some_and(|survivors| !survivors.contains(&node))
     }
+
+    /// Whether this replica ignores a peer in `term`, because that term predates a recovery that has elected its leader.
+    ///
+    /// A follower can still list the lost members: it may be joining, or may not have applied their removal. Its response would tell
+    /// them the new term, with the result that [`Self::own_recovery_excludes`] describes.
+    ///
+    /// A replica that has only voted in the recovery does respond. That recovery may have failed, and the group may need its vote.
+    pub(in crate::raft) fn hides_term_from(&self, term: Term) -> bool {
+        let predates = |later| recovery_count(term) < recovery_count(later);
+        predates(self.term())
+            && (self.leader.is_some() || self.must_join() || predates(self.log.last_term()))
+    }
 }

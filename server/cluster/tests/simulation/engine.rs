@@ -145,6 +145,7 @@ pub struct Engine {
     /// The deleted replicas that the judge has not seen yet, with their values.
     pub removed: Vec<(GroupId, Vec<u64>)>,
     pub supervision: Arc<Supervision>,
+    node: NodeId,
     wants_turn: bool,
 }
 
@@ -184,6 +185,7 @@ impl Engine {
             replicas: BTreeMap::new(),
             connected: BTreeSet::new(),
             is_hung: false,
+            node,
             wants_turn: true,
         }
     }
@@ -268,7 +270,7 @@ impl Engine {
                 );
                 let is_due = self.halted.contains(&group)
                     || (is_conflict && self.may_conflict.contains(&group));
-                assert!(is_due, "group {group} halts: {error}");
+                assert!(is_due, "group {group} halts on node {}: {error}", self.node);
                 self.replicas.entry(group).or_default().is_ready = false;
             }
             GroupEvent::Snapshot { .. } => {}
