@@ -1,16 +1,36 @@
 //! Tenants get and revoke authorities, while their groups are renamed, deleted and replaced.
 
 use multiraft_engine::types::NodeId;
+use multiraft_proto::cluster::group_record::State;
 use multiraft_proto::cluster::submit_request::Order;
-use multiraft_proto::cluster::{Policy, TenantAuthority, UpdateGroupRequest};
+use multiraft_proto::cluster::{
+    GroupRecord, Policy, RestoreGroupRequest, TenantAuthority, UpdateGroupRequest,
+};
 use multiraft_server_cluster::is_live;
 use rand::RngExt;
 
+use crate::judge::Judge;
 use crate::world::World;
 
 /// Each key begins with its tenant.
 fn prefix(tenant: u32) -> Vec<u8> {
     [&[4][..], &tenant.to_le_bytes()].concat()
+}
+
+impl Judge {
+    /// A purge deletes a tenant's keys. A restoration then has only those of the record that its command has read, which may be older.
+    pub fn on_restoration(&mut self, request: &RestoreGroupRequest, groups: &[GroupRecord]) {
+        let wanted = request.wanted.clone().unwrap_or_default();
+        let is_purged =
+            |it: &GroupRecord| it.tenant_id == wanted.tenant_id && it.state() == State::Purged;
+        if !groups.iter().any(is_purged) {
+            return;
+        }
+        let newest = wanted.policy.unwrap_or_default().credential_generation;
+        for ((_, tenant), known) in &mut self.authorities {
+            known.retain(|generation, _| *tenant != wanted.tenant_id || *generation <= newest);
+        }
+    }
 }
 
 impl World {
@@ -51,7 +71,7 @@ impl World {
         }
     }
 
-    /// A tenant has exactly the keys that it was given and that are not revoked. Only a directory's recovery may lose one.
+    /// A tenant has exactly the keys that it was given and that are not revoked. Only a directory's recovery or a purge may lose one.
     pub fn judge_authorities(&mut self) {
         let judge = &mut self.judge;
         let directory = judge.newest.cluster().unwrap().generation;

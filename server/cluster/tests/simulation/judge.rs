@@ -131,6 +131,9 @@ impl Judge {
     }
 
     pub fn on_order(&mut self, order: &Order, groups: &[GroupRecord]) {
+        if let Order::RestoreGroup(request) = order {
+            self.on_restoration(request, groups);
+        }
         let is_forced = match order {
             Order::UpdateGroup(request) => request.is_forced,
             Order::DeleteGroup(request) => request.is_forced,

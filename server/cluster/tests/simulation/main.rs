@@ -26,7 +26,7 @@
 //! | One directory remains, each group has one leader and all its voters, and the plan comes to rest. | Groups whose majority was wiped |
 //! | Halted, unreached and retired voters are replaced. A recovery beside a working majority is refused. | |
 //! | Each tenant is served through each healthy node, and a hung node is replaced. | |
-//! | A tenant has exactly the authorities that it was given and has not revoked. | A recovered directory may lack the newest. |
+//! | A tenant has exactly the authorities that it was given and has not revoked. | A recovered directory may lack the newest, and so may a tenant that is restored from a record before its purge. |
 //! | A replica that is dropped at any time is refilled, without the wait for `--dead-after`. | |
 //! | A replica that has missed its removal does not block a move back to its node. | |
 //! | A wiped seat becomes ready, but not before its groups have all their voters. | |
