@@ -52,7 +52,7 @@ use crate::operations::Operations;
 pub(crate) fn serve(
     operations: &Arc<Operations>,
     health_service: HealthServer<impl Health>,
-    metrics: Arc<Metrics>,
+    metrics: &Arc<Metrics>,
     console: Arc<Console>,
     port: Listener,
     stopped: oneshot::Receiver<()>,
@@ -63,7 +63,7 @@ pub(crate) fn serve(
     // This gauge is nonzero once the node's log or state machine has failed.
     let failed = node.host.metrics().fenced.clone();
     let call_metrics = Arc::clone(&metrics.calls);
-    let health_and_metrics_routes = health::router(node.gate.clone(), Arc::clone(&metrics));
+    let health_and_metrics_routes = health::router(node.gate.clone(), Arc::clone(metrics));
     // `node.gate` is the entry point through which all services reach the groups.
     let kv_service = KvServer::new(KvService::new(node.gate.clone()))
         .max_decoding_message_size(node.gate.settings().message_bytes());

@@ -153,7 +153,7 @@ impl Node {
         // This task listens on the ports that are dedicated to single groups.
         background.spawn_boxed(group_ports::keep(parts.clone(), port.extra_listeners()));
         listeners::open(&settings, &mut port, &mut background).await?;
-        let server = serve(&operations, health_service, page, console, port, stopped)?;
+        let server = serve(&operations, health_service, &page, console, port, stopped)?;
         log_ready(&parts.about);
         Ok(Self {
             parts,
