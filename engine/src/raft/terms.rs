@@ -128,7 +128,7 @@ impl Group {
     /// Applies the rules of terms (Raft Figure 2, "All Servers"). Returns whether the message is now of the current term and
     /// still needs its handler.
     fn check_term(&mut self, from: NodeId, term: Term, rpc: &Rpc) -> bool {
-        if self.hides_term_from(term) {
+        if self.hides_term_from(from, term) {
             return false;
         }
         if term < self.hard_state.term {

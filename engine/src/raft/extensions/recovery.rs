@@ -72,15 +72,16 @@ impl Group {
         survivors.is_some_and(|survivors| !survivors.contains(&node))
     }
 
-    /// Whether this replica ignores a peer in `term`, because that term predates a recovery that has elected its leader.
+    /// Whether this replica ignores a peer in `term`, because that term predates a recovery.
     ///
     /// A follower can still list the lost members: it may be joining, or may not have applied their removal. Its response would tell
     /// them the new term, with the result that [`Self::own_recovery_excludes`] describes.
     ///
-    /// A replica that has only voted in the recovery does respond. That recovery may have failed, and the group may need its vote.
-    pub(in crate::raft) fn hides_term_from(&self, term: Term) -> bool {
+    /// A replica that has only voted in the recovery does respond to members. That recovery may have failed, and they may need its vote.
+    pub(in crate::raft) fn hides_term_from(&self, peer: NodeId, term: Term) -> bool {
         let predates = |later| recovery_count(term) < recovery_count(later);
+        let has_heard_leader = || self.leader.is_some() || predates(self.log.last_term());
         predates(self.term())
-            && (self.leader.is_some() || self.must_join() || predates(self.log.last_term()))
+            && (!self.configuration.contains(peer) || self.must_join() || has_heard_leader())
     }
 }
