@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use multiraft_engine::raft::membership::MemberRole;
 use multiraft_engine::shard::{GroupStatus, ShardInput};
-use multiraft_engine::types::NodeId;
+use multiraft_engine::types::{NodeId, Term};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
@@ -24,7 +24,19 @@ pub(super) struct Recovery {
     /// It has all that was committed: who chooses another one loses entries, and is told so.
     heir: NodeId,
     survivors: BTreeSet<NodeId>,
-    since: u64,
+    /// The latest term in which the operators have seen a survivor lead, and the tick of their first look in that term.
+    leadership: Option<(Term, u64)>,
+}
+
+impl Recovery {
+    /// Records that a survivor leads in `term`, and returns for how many ticks the operators have seen that.
+    ///
+    /// Each term counts from zero. A restart can outlast [`PATIENCE_TICKS`], and the next leader still needs time for its removals.
+    fn observe_leader(&mut self, term: Term, tick: u64) -> u64 {
+        self.leadership.take_if(|(known, _)| *known != term);
+        let (_, since) = self.leadership.get_or_insert((term, tick));
+        tick - *since
+    }
 }
 
 impl World {
@@ -58,11 +70,10 @@ impl World {
             format!("g{group} with {survivors:?}")
         });
         self.invariants.on_quorum_lost(group, heir, &survivors);
-        let since = self.tick;
         let recovery = Recovery {
             heir,
             survivors,
-            since,
+            leadership: None,
         };
         self.recoveries.insert(group, recovery);
     }
@@ -119,9 +130,9 @@ impl World {
             };
             let leader = status.leader.filter(|id| recovery.survivors.contains(id));
             if let Some(leader) = leader
-                && recovery.since + PATIENCE_TICKS < self.tick
+                && recovery.observe_leader(status.term, self.tick) > PATIENCE_TICKS
             {
-                recovery.since = self.tick;
+                recovery.leadership = None;
                 self.crash(leader.get() as usize - 1);
             } else {
                 // Who was lost and has joined again since is a survivor: operators look anew each time. Were the group to
