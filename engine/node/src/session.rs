@@ -74,12 +74,12 @@ trait Sessions {
 }
 
 /// Encodes the command that begins a session.
-fn encode_begin() -> Bytes {
+pub(crate) fn encode_begin() -> Bytes {
     [MAGIC.as_slice(), &[BEGIN]].concat().into()
 }
 
 /// Encodes a command of a session.
-fn encode_call(id: u64, sequence: u64, command: &[u8]) -> Bytes {
+pub(crate) fn encode_call(id: u64, sequence: u64, command: &[u8]) -> Bytes {
     let mut encoded = MAGIC.to_vec();
     encoded.put_u8(CALL);
     encoded.put_u64_le(id);

@@ -1,6 +1,6 @@
 //! The testkit passes a sound machine, and names the bug of each faulty one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,7 +13,9 @@ use multiraft::machine::{
     Entry, EntryKind, GroupError, GroupId, Index, Leading, Outputs, RestoreError, SnapshotIn,
     SnapshotOut, SnapshotView, StateError, Term,
 };
-use multiraft::testkit::{Failure, Report, Rule, Simulation, check_state_machine, simulate};
+use multiraft::testkit::{
+    Failure, Report, Rule, Simulation, check_failing_command, check_state_machine, simulate,
+};
 use parking_lot::Mutex;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -51,6 +53,12 @@ enum Bug {
     RemovalOfUnknownGroupFails,
     RemovalKeepsTheState,
     RemovalClearsOtherGroups,
+    FailureKeepsItsChanges,
+    FailureAdvancesTheIndex,
+    DamageSparesLaterEntries,
+    DamageSpreadsToOtherGroups,
+    DamageOutlastsRestore,
+    DamageOutlastsRemoval,
 }
 
 /// The applied index and the sum of each group.
@@ -66,6 +74,8 @@ struct Sums {
     flushes: AtomicU64,
     /// Whether later flushes are lost, as if the process had ended here.
     is_crashed: AtomicBool,
+    /// The groups that have returned a `GroupError`.
+    damaged: Mutex<BTreeSet<GroupId>>,
 }
 
 /// Opens machines whose stores outlive them.
@@ -81,6 +91,7 @@ fn opener(bug: Bug) -> impl Fn(&Path) -> Sums {
             applies: AtomicU64::new(0),
             flushes: AtomicU64::new(0),
             is_crashed: AtomicBool::new(false),
+            damaged: Mutex::default(),
         }
     }
 }
@@ -133,6 +144,35 @@ impl Sums {
         }
         Ok(())
     }
+
+    /// Fails at the commands `damage`, `error` and `panic`, each in its own way.
+    fn fail(&self, group: GroupId, entry: &Entry) -> io::Result<()> {
+        if !matches!(&*entry.payload, b"damage" | b"error" | b"panic") {
+            return Ok(());
+        }
+        let mut memory = self.memory.lock();
+        let (applied, sum) = memory.entry(group).or_default();
+        match self.bug {
+            Bug::FailureKeepsItsChanges => *sum += 1,
+            Bug::FailureAdvancesTheIndex => *applied = entry.index,
+            _ => {}
+        }
+        assert_ne!(entry.payload, "panic");
+        if entry.payload == "error" {
+            return Err(io::Error::other("the disk is gone"));
+        }
+        self.damaged.lock().insert(group);
+        Ok(())
+    }
+
+    fn refuses(&self, group: GroupId, entry: &Entry) -> bool {
+        let damaged = self.damaged.lock();
+        match self.bug {
+            Bug::DamageSparesLaterEntries => entry.payload == "damage",
+            Bug::DamageSpreadsToOtherGroups => !damaged.is_empty(),
+            _ => damaged.contains(&group),
+        }
+    }
 }
 
 impl StateMachine for Sums {
@@ -146,8 +186,12 @@ impl StateMachine for Sums {
 
     fn apply(&self, entries: &[(GroupId, Entry)]) -> io::Result<Outputs<u64>> {
         self.race(entries)?;
+        self.fail(entries[0].0, &entries[0].1)?; // The kit puts the failing command first.
         let (mut memory, mut stored) = (self.memory.lock(), self.stored.lock());
         let apply = |(group, entry): &(GroupId, Entry)| {
+            if self.refuses(*group, entry) {
+                return Err(GroupError::Damaged("a table is corrupt".to_owned()));
+            }
             let groups = memory.len() as u64;
             let (applied, sum) = memory.entry(*group).or_default();
             let previous = std::mem::replace(applied, entry.index);
@@ -244,6 +288,9 @@ impl StateMachine for Sums {
             _ => {}
         }
         self.memory.lock().insert(group, (index, sum));
+        if self.bug != Bug::DamageOutlastsRestore {
+            self.damaged.lock().remove(&group);
+        }
         if self.bug == Bug::RestoreIsNotStored {
             return Ok(());
         }
@@ -266,6 +313,9 @@ impl StateMachine for Sums {
             }
             (_, Bug::RemovalClearsOtherGroups) => memory.clear(),
             _ => {}
+        }
+        if self.bug != Bug::DamageOutlastsRemoval {
+            self.damaged.lock().remove(&group);
         }
         if self.bug != Bug::RemovalIsNotStored {
             self.stored.lock().remove(&group);
@@ -426,4 +476,29 @@ fn check_state_machine_names_the_broken_rule() {
         let text = multiraft_tests_seeds::caught(|| check(bug)).expect_err(rule);
         assert!(text.contains(rule), "{bug:?}: {text}");
     }
+}
+
+#[test]
+fn check_failing_command_names_the_broken_rule() {
+    let check = |bug, failing: &str| {
+        check_failing_command(opener(bug), look, &["a", "bc"], failing.as_bytes());
+    };
+    let assert_found = |bug, failing, rule| {
+        let text = multiraft_tests_seeds::caught(|| check(bug, failing)).expect_err(rule);
+        assert!(text.contains(rule), "{bug:?} at {failing}: {text}");
+    };
+    for failing in ["damage", "error", "panic"] {
+        check(Bug::None, failing);
+        assert_found(Bug::FailureKeepsItsChanges, failing, "stored the changes");
+        assert_found(Bug::FailureAdvancesTheIndex, failing, "the applied index");
+    }
+    for (bug, rule) in [
+        (Bug::DamageSparesLaterEntries, "an entry succeeds after"),
+        (Bug::DamageSpreadsToOtherGroups, "affected another group"),
+        (Bug::DamageOutlastsRestore, "`restore` does not repair"),
+        (Bug::DamageOutlastsRemoval, "`remove` does not delete"),
+    ] {
+        assert_found(bug, "damage", rule);
+    }
+    assert_found(Bug::None, "harmless", "does not fail");
 }

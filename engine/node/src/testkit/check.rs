@@ -2,19 +2,23 @@
 //!
 //! One machine holds the states of many Raft groups. The test first records the expected outputs and states by applying one entry at
 //! a time. The same results must then appear with larger batches (this file), after restoring a snapshot (`snapshots`), after a restart
-//! (`restarts`), and with concurrent calls (`threads`).
+//! (`restarts`), with concurrent calls (`threads`), and after a failed command (`failures`).
 
 mod buffer;
+mod failures;
 mod log;
 mod restarts;
+mod sessions;
 mod snapshots;
 mod threads;
 
 use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
 use bytes::Bytes;
 use multiraft_engine::block::{Entry, EntryKind};
+use multiraft_engine::host::panic_message;
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::types::{GroupId, Index};
 use tempfile::TempDir;
@@ -32,12 +36,14 @@ const OTHER: GroupId = GroupId(2);
 /// - `commands` are applied to each group in the given order. Each must result in an output, not in an error. The check adds a no-op, a
 ///   configuration change and an empty command. It also repeats the commands while several threads call the machine.
 ///
-/// The check does not cover the following:
+/// If the machine's output is a [`Told`](crate::Told) or an `Option<Told>`, a second round sends the commands in a client session. That
+/// round checks the rules for the rows of a [`SessionStore`](crate::SessionStore). [`check_failing_command`] checks the rules after an error
+/// or a panic.
+///
+/// No check covers the following:
 ///
 /// - A missing `fsync`, or a crash in the middle of a call. A restart only drops the machine without a flush, and opens it again.
-/// - The rules after a [`GroupError`](crate::machine::GroupError) or a panic, which the check cannot provoke.
 /// - The speed that [`StateMachine::applies_inline`] promises.
-/// - The rule that a snapshot contains the rows of a [`SessionStore`](crate::SessionStore). The check begins no client session.
 ///
 /// A race between threads shows only if the calls happen to overlap, so a passing run does not prove that there is none.
 ///
@@ -70,25 +76,62 @@ pub fn check_state_machine<M, V, C>(
     V: PartialEq + Debug,
     C: AsRef<[u8]>,
 {
-    let check = Check {
-        open: &open,
-        inspect: &inspect,
-        entries: log::entries(commands),
-    };
-    // Outputs and states may contain the group id, so each group has expected values of its own.
-    let expected = check.record_expected(GROUP, &check.entries);
-    let other_expected = check.record_expected(OTHER, &check.entries);
+    Check::new(&open, &inspect, commands).all_rules();
+    if sessions::are_kept_by::<M>() {
+        let check = Check::new(&open, &inspect, &sessions::wrap(commands));
+        let context = "the session rows are not kept like the rest of the state";
+        with_context(context, || check.all_rules());
+    }
+}
 
-    check.batches(&expected, &other_expected);
-    check.configuration_change(&expected);
-    check.snapshots(&expected, &other_expected);
-    check.failing_writer();
-    check.failing_reader(&expected);
-    check.restarts(&expected);
-    check.flush_of_group(&expected);
-    check.restart_after_restore(&expected);
-    check.removal(&expected, &other_expected);
-    check.threads();
+/// Checks that a state machine follows the rules of [`StateMachine`] after a failed command.
+///
+/// `open`, `inspect` and `commands` are those of [`check_state_machine`]. The check applies `failing` after the commands. The machine must
+/// fail at it, preferably after it has begun to change its state. A command that exists only in tests is the usual way to provoke that.
+///
+/// | Failure | Rules |
+/// |---|---|
+/// | A [`GroupError`](crate::machine::GroupError) | The group's later entries fail too, and other groups continue. A restore or a removal repairs the group. |
+/// | Any, also the machine's own error or a panic | A flush stores no change of the failed command. |
+///
+/// ```
+/// # use multiraft::{InMemory, State};
+/// # #[derive(Default)]
+/// # struct Length(usize);
+/// # impl State for Length {
+/// #     type Output = ();
+/// #     fn apply(&mut self, command: &[u8]) { self.0 += command.len(); assert_ne!(command, b"panic"); }
+/// #     fn save(&self) -> Vec<u8> { self.0.to_string().into_bytes() }
+/// #     fn load(saved: &[u8]) -> Option<Self> { std::str::from_utf8(saved).ok()?.parse().map(Self).ok() }
+/// # }
+/// multiraft::testkit::check_failing_command(
+///     |_dir| InMemory::<Length>::default(),
+///     |machine, group| machine.peek(group, |length| length.0).unwrap_or_default(),
+///     &["a", "bc"],
+///     b"panic",
+/// );
+/// ```
+///
+/// # Panics
+/// Like an assertion, the check panics if the machine violates a rule, or if `failing` succeeds. The message names the cause.
+pub fn check_failing_command<M, V, C>(
+    open: impl Fn(&Path) -> M,
+    inspect: impl Fn(&M, GroupId) -> V,
+    commands: &[C],
+    failing: &[u8],
+) where
+    M: StateMachine,
+    M::Output: PartialEq + Debug,
+    V: PartialEq + Debug,
+    C: AsRef<[u8]>,
+{
+    Check::new(&open, &inspect, commands).failure(&Bytes::copy_from_slice(failing));
+}
+
+/// Runs `check`, and puts `context` before the message of its panic.
+fn with_context<T>(context: &str, check: impl FnOnce() -> T) -> T {
+    let result = catch_unwind(AssertUnwindSafe(check));
+    result.unwrap_or_else(|panic| panic!("{context}: {}", panic_message(&*panic)))
 }
 
 /// The results of one group when its entries are applied one at a time. All other runs must match them.
@@ -114,7 +157,42 @@ struct Opened<M> {
     dir: TempDir,
 }
 
-impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_, M, V> {
+impl<'a, M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'a, M, V> {
+    fn new(
+        open: &'a dyn Fn(&Path) -> M,
+        inspect: &'a dyn Fn(&M, GroupId) -> V,
+        commands: &[impl AsRef<[u8]>],
+    ) -> Self {
+        Self {
+            open,
+            inspect,
+            entries: log::entries(commands),
+        }
+    }
+
+    /// Checks each rule that needs no failing command.
+    fn all_rules(&self) {
+        // Outputs and states may contain the group id, so each group has expected values of its own.
+        let expected = self.record_expected(GROUP, &self.entries);
+        let other_expected = self.record_expected(OTHER, &self.entries);
+
+        self.batches(&expected, &other_expected);
+        self.configuration_change(&expected);
+        self.snapshots(&expected, &other_expected);
+        self.restarts(&expected);
+        self.restart_in_the_middle(&expected);
+        self.failing_writer();
+        self.failing_reader(&expected);
+        self.flush_of_group(&expected);
+        self.restart_after_restore(&expected);
+        self.removal(&expected, &other_expected);
+        self.threads();
+    }
+
+    fn last_index(&self) -> Index {
+        Index(self.entries.len() as u64)
+    }
+
     /// Opens a machine in a new directory.
     fn open_new(&self) -> Opened<M> {
         let dir = tempfile::tempdir().expect("there is a directory for tests");

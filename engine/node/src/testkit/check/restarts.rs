@@ -22,6 +22,21 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         self.assert_durable(opened, expected, "flushed");
     }
 
+    /// Checks that a restarted machine continues with the expected outputs. They also depend on state that `inspect` does not see.
+    pub(super) fn restart_in_the_middle(&self, expected: &Expected<M::Output, V>) {
+        let (flushed, later) = self.entries.split_at(self.entries.len() / 2);
+        let opened = self.open_new();
+        catch_up(&opened.machine, GROUP, flushed);
+        opened.machine.flush().expect("`flush` succeeds");
+        let Opened { machine, .. } = &self.restart(opened);
+        catch_up(machine, GROUP, flushed);
+        assert_eq!(
+            apply_in_batches_of(2, machine, GROUP, later),
+            expected.outputs[flushed.len()..],
+            "the outputs after a restart differ"
+        );
+    }
+
     /// Checks that a group's state is durable if `flush_group` has returned true.
     pub(super) fn flush_of_group(&self, expected: &Expected<M::Output, V>) {
         let opened = self.open_new();
@@ -67,8 +82,9 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
         self.assert_state(machine, GROUP, empty, violation);
         let violation = "the removal of a group has changed another group";
         self.assert_state(machine, OTHER, &other_expected.state, violation);
-        apply_in_batches_of(1, machine, GROUP, &self.entries);
+        let outputs = apply_in_batches_of(1, machine, GROUP, &self.entries);
         let violation = "a group that was removed and created again has a different state";
+        assert_eq!(outputs, expected.outputs, "{violation}");
         self.assert_state(machine, GROUP, &expected.state, violation);
         machine.flush().expect("`flush` succeeds");
         machine.remove(GROUP).expect("`remove` succeeds");
@@ -78,10 +94,6 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
             (Index::ZERO, empty),
             "a removed group is back after a restart"
         );
-    }
-
-    fn last_index(&self) -> Index {
-        Index(self.entries.len() as u64)
     }
 
     /// Restarts a machine that has applied all entries, applies the entries that the restart has lost, and checks the final state.

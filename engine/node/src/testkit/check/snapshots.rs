@@ -100,7 +100,7 @@ impl<M: StateMachine<Output: PartialEq + Debug>, V: PartialEq + Debug> Check<'_,
     /// Checks that a restore reports the failure of its reader, and leaves the group empty or unchanged.
     pub(super) fn failing_reader(&self, expected: &Expected<M::Output, V>) {
         let (snapshot, _) = self.save_late(self.entries.len());
-        let index = Index(self.entries.len() as u64);
+        let index = self.last_index();
         for max_bytes in failure_offsets(&snapshot) {
             let opened = self.open_new();
             let machine = &opened.machine;
