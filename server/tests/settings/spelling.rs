@@ -95,6 +95,15 @@ fn spellings_of_one_value_give_one_configuration() {
 }
 
 #[test]
+fn a_printed_file_sets_no_budget_that_follows_the_memory() {
+    let printed = print(&["--memory=128MiB", "--queue-size=256MiB"], &[]).unwrap();
+    assert!(printed.contains("queue-size = "), "{printed}");
+    for budget in ["request-memory", "answer-memory", "max-calls"] {
+        assert!(!printed.contains(budget), "{printed}");
+    }
+}
+
+#[test]
 fn a_refusal_names_its_cause() {
     for (flag, cause) in [
         ("--log-level=info.", "`info.` is no level"),

@@ -97,7 +97,7 @@ pub struct LimitArgs {
     /// The maximum number of open streams of all clients together: watches, lease keep-alives and election observers.
     ///
     /// One client address can take at most three quarters of them. The default is one stream for each 128 KiB of
-    /// an explicit --memory, or else of the machine's or cgroup's memory, and at least --max-calls.
+    /// an explicit --memory, or else of the node's memory limit, and at least --max-calls.
     #[arg(long, env = "MULTIRAFT_MAX_STREAMS", value_name = "STREAMS", help_heading = heading::LIMITS)]
     pub max_streams: Option<NonZeroUsize>,
     /// The time without events after which a watcher gets a progress notification, if it asked for them.
@@ -108,11 +108,11 @@ pub struct LimitArgs {
     pub watch_progress_notify_interval: Duration,
     /// The memory for indexes, caches and buffers together, at least 128MiB.
     ///
-    /// The default is half of the machine's or cgroup's memory. Idle groups are unloaded to stay within it. The defaults of
-    /// --queue-size, --request-memory and --answer-memory shrink to fit an explicit value, or else the machine or cgroup.
+    /// The default is half of the node's memory limit. Idle groups are unloaded to stay within it. The defaults of
+    /// --queue-size, --request-memory and --answer-memory shrink to fit an explicit value, or else that limit.
     #[arg(long, env = "MULTIRAFT_MEMORY", value_name = "SIZE", value_parser = parse_memory, help_heading = heading::LIMITS)]
     pub memory: Option<ByteSize>,
-    /// The memory budget for requests and watches.
+    /// The memory budget for requests and watches. The default shrinks with the memory.
     ///
     /// A request counts while it is received and processed. One client address or group can take at most three
     /// quarters of the budget.
@@ -124,7 +124,7 @@ pub struct LimitArgs {
         help_heading = heading::LIMITS
     )]
     pub request_memory: ByteSize,
-    /// The memory budget for responses that clients have not read yet.
+    /// The memory budget for responses that clients have not read yet. The default shrinks with the memory.
     ///
     /// One group, and therefore one response, can take at most three quarters of the budget. With the default, one larger
     /// range can take an eighth of --memory.

@@ -356,14 +356,19 @@ impl fmt::Display for Settings {
         )?;
         for row in &self.rows {
             let name = row.name();
-            let line = row
-                .toml()
-                .map_or(format!("# {name}"), |value| format!("{name} = {value}"));
+            // A budget that a file sets no longer follows the memory, so its default is printed as a comment.
+            let follows_memory = row.source == Source::Default && BUDGET_FLAGS.contains(&name);
+            let line = match row.toml() {
+                Some(value) if follows_memory => format!("# {name} = {value}"),
+                Some(value) => format!("{name} = {value}"),
+                None => format!("# {name}"),
+            };
             let source = match row.source {
                 Source::Flag => "flag".into(),
                 Source::Environment => row.flag.get_env().unwrap_or_default().to_string_lossy(),
                 Source::File => "file".into(),
                 Source::Default if row.values.is_empty() => "not set".into(),
+                Source::Default if follows_memory => "default, or less with little memory".into(),
                 Source::Default => "default".into(),
             };
             write!(
