@@ -76,6 +76,11 @@ check_dependencies() {
     cargo deny --workspace --locked --log-level error check "${checks[@]}"
 }
 
+# Clippy has a target directory of its own, so that it does not lock that of the tests. It reuses their macros and build scripts.
+clippy() {
+    tests/operations/cargo-apart "$CARGO_TARGET_DIR/debug" "$cache/clippy" clippy --workspace --all-targets --locked -- -D warnings
+}
+
 # Downloads what the second tier needs, while the compiler works.
 fetch_second_tier() {
     tests/operations/install-packages "$CARGO_TARGET_DIR/tmp/operations" &&
