@@ -12,13 +12,14 @@ from pathlib import Path
 from etcd import call
 from support import PROGRAM, REPOSITORY, Node, attempt, main, run, until
 
-# A value for each setting that has no default.
+# A value for each setting that has no fixed default.
 FLAGS = """--node 1 --raft-advertise one:5000 --api-advertise one:8080 --metrics-port 8081 --otlp-endpoint http://localhost:4317
     --group-quota-of orders=8GiB,7=0 --group-rate-of orders=500 --cert-file node.pem --key-file node.key
     --trusted-ca-file ca.pem --client-crl-file ca.crl --token-file tokens --client-cert-auth --writer deploy --reader monitor
     --client shop --peer-cert-file peer.pem --peer-key-file peer.key --peer-trusted-ca-file peer-ca.pem
     --peer-crl-file peer-ca.crl --refuse-node 8,9 --zone a --join one:5000 --memory 4GiB --memory-limit 8GiB --max-streams 5000
-    --backup-url file:///backups --backup-key-file backup.key""".split()
+    --backup-url file:///backups --backup-key-file backup.key
+    --queue-size 64MiB --request-memory 64MiB --answer-memory 128MiB --max-calls 4000""".split()
 # These exclude certificates, so they have a file of their own.
 INSECURE_FLAGS = "--seat 1 --join one:5000 --join-any seats:5000 --cluster-secret-file secret --insecure-peers --insecure-clients".split()
 GROUP, LEASE, ROOT, READER = "orders", 7, "root:first", "reader:second"

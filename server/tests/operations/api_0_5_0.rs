@@ -18,6 +18,7 @@ use multiraft::Told;
 use multiraft::apply_once;
 use multiraft::error::EntriesError;
 use multiraft::error::MemberError;
+use multiraft::testkit::check_failing_command;
 use multiraft_engine::apply::Halted;
 use multiraft_engine::block::Entry;
 use multiraft_engine::error::BootstrapError;
@@ -57,7 +58,9 @@ use std::iter::IntoIterator;
 use std::marker::Send;
 use std::marker::Sized;
 use std::marker::Sync;
+use std::ops::Fn;
 use std::option::Option;
+use std::path::Path;
 use std::result::Result;
 use std::string::String;
 use std::vec::Vec;
@@ -70,18 +73,26 @@ use multiraft::error::NodeFailure as _;
 use multiraft::error::ProposeError as _;
 use multiraft::error::ReadError as _;
 use multiraft::error::Refusal as _;
+use multiraft::error::DataMembers as _;
+use multiraft::error::MembershipError as _;
+use multiraft::error::JoinRefusal as _;
 use multiraft::error::LogError as _;
 use multiraft::settings as _;
 use multiraft::settings::Config as _;
+use multiraft::settings::Window as _;
 use multiraft::settings::ReadMode as _;
 use multiraft::settings::CommitNotice as _;
+use multiraft::settings::Joins as _;
 use multiraft::settings::Limits as _;
+use multiraft::settings::OnRemoval as _;
 use multiraft::settings::Compression as _;
 use multiraft::settings::LogOptions as _;
 use multiraft::settings::Writes as _;
 use multiraft::Bytes as _;
 use multiraft::engine::error::NodeFailure as _;
 use multiraft::MemberRole as _;
+use multiraft::NodeId as _;
+use multiraft::PemFile as _;
 
 async fn uses_0() {
     match any::<&NodeFailure>() { NodeFailure::Log { .. } | NodeFailure::Machine { .. } | NodeFailure::Panic { .. } | _ => {} }
@@ -141,7 +152,11 @@ async fn uses_0() {
     { fn has<It: ?Sized + Send + Sync + Debug + Clone + PartialEq + Eq>() {} has::<Status_2>(); }
 }
 
-async fn uses_1<M: StateMachine>() {
+async fn uses_1<M, V, C, Any0: Fn(&Path) -> M, Any1: Fn(&M, GroupId) -> V>() where M: StateMachine, <M as StateMachine>::Output: PartialEq + Debug, V: PartialEq + Debug, C: AsRef<[u8]> {
+    let _: () = check_failing_command::<M, V, C>(any::<Any0>(), any::<Any1>(), any::<&[C]>(), any::<&[u8]>());
+}
+
+async fn uses_2<M: StateMachine>() {
     let _: Result<Vec<Entry>, EntriesError> = <Node<M>>::entries(any::<&Node<M>>(), any::<u32>(), any::<Index>()).await;
     let _: Events = <Node<M>>::events(any::<&Node<M>>());
     let _: NodeFailure = <Node<M>>::failed(any::<&Node<M>>()).await;
@@ -155,23 +170,23 @@ async fn uses_1<M: StateMachine>() {
     { fn has<M: StateMachine, It: ?Sized + Send + Sync + Clone + Debug>() {} has::<M, Node<M>>(); }
 }
 
-async fn uses_2<M: StateMachine, A: AsRef<str>, Any0: IntoIterator<Item = (u32, A)>>() {
+async fn uses_3<M: StateMachine, A: AsRef<str>, Any0: IntoIterator<Item = (u32, A)>>() {
     let _: Result<(), GroupError_2> = <Node<M>>::join_as::<A>(any::<&Node<M>>(), any::<u32>(), any::<MemberRole>(), any::<Any0>()).await;
 }
 
-async fn uses_3<M: StateMachine, Any0: Into<Bytes>>() {
+async fn uses_4<M: StateMachine, Any0: Into<Bytes>>() {
     let _: Result<(Index, <M as StateMachine>::Output), ProposeError> = <Node<M>>::propose_indexed(any::<&Node<M>>(), any::<u32>(), any::<Any0>()).await;
 }
 
-async fn uses_4<M: StateMachine<Output: Into<Option<Told>>>>() {
+async fn uses_5<M: StateMachine<Output: Into<Option<Told>>>>() {
     let _: Result<u64, ProposeError> = <Node<M>>::begin_session(any::<&Node<M>>(), any::<u32>()).await;
 }
 
-async fn uses_5<M: StateMachine<Output: Into<Option<Told>>>, Any0: AsRef<[u8]>>() {
+async fn uses_6<M: StateMachine<Output: Into<Option<Told>>>, Any0: AsRef<[u8]>>() {
     let _: Result<Vec<u8>, SessionError> = <Node<M>>::propose_once(any::<&Node<M>>(), any::<u32>(), any::<u64>(), any::<u64>(), any::<Any0>()).await;
 }
 
-async fn uses_6<It: SessionStore>() {
+async fn uses_7<It: SessionStore>() {
     let _: Result<Option<Vec<u8>>, <It as SessionStore>::Error> = <It as SessionStore>::get(any::<&mut It>(), any::<&[u8]>());
     let _: Result<(), <It as SessionStore>::Error> = <It as SessionStore>::put(any::<&mut It>(), any::<&[u8]>(), any::<&[u8]>());
     let _: Result<(), <It as SessionStore>::Error> = <It as SessionStore>::delete(any::<&mut It>(), any::<&[u8]>());
@@ -179,6 +194,6 @@ async fn uses_6<It: SessionStore>() {
     let _: Result<Vec<u8>, <It as SessionStore>::Error> = <It as SessionStore>::execute(any::<&mut It>(), any::<&[u8]>());
 }
 
-async fn uses_7<S: SessionStore>() {
+async fn uses_8<S: SessionStore>() {
     let _: Result<Told, <S as SessionStore>::Error> = apply_once::<S>(any::<&mut S>(), any::<&[u8]>());
 }
