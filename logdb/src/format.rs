@@ -14,7 +14,7 @@
 //!   The body's bytes are thus checksummed only once.
 //! - The bodies precede the items, so a block's offset is known while the batch still grows.
 //! - Each batch starts on a page boundary. No write touches a page with acknowledged data, so a torn write cannot damage any.
-//!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#written-bytes`).
+//!   The padding costs disk bandwidth when batches are small (`docs/benchmarks/service.md#many-tenants`).
 //! - A block is normally stored as its leader encoded it. With LZ4 enabled, it is stored compressed if that is shorter. Its item
 //!   then has both the stored and the original length, and the block's checksum still covers the uncompressed bytes.
 //!

@@ -27,15 +27,13 @@ Case = namedtuple("Case", "workload groups inflight payload", defaults=(4096, 16
 
 BASE = Case("replicate", 48)
 DEEP = Case("replicate", 48, 32768)
-ALONE = Case("replicate", 48, 1)
-LARGE = Case("replicate", 48, payload=1024)
 ONE_GROUP = Case("replicate", 1)
 MOST = Case("replicate", 10000)
 READ = Case("read", 48)
 FAILOVER = Case("failover", 10000, 1)  # A failover has at least one operation in flight for each group.
 IDLE = [Case("idle", 1024), Case("idle", 10000)]
 # These cases run in every round; the others run --other-rounds times.
-REPEATED = {BASE, DEEP, ALONE, ONE_GROUP, MOST, READ, FAILOVER}
+REPEATED = {BASE, DEEP, ONE_GROUP, MOST, READ, FAILOVER}
 
 # A figure of a report: its heading, its path, and its divisor.
 Column = namedtuple("Column", "name path divisor", defaults=(1,))
@@ -193,20 +191,20 @@ def load(results):
         name: [(results.median(case, RATE), results.median(case, column)) for case in cases]
         for name, column in [("p50", P50), ("p99", P99)]
     }
-    text = figures(results, [ALONE, BASE, DEEP, LARGE, READ], [RATE, P50, P99, CPU])
+    # beside_peers.py gives the figures of the lighter loads, and those by the number of groups.
+    text = figures(results, [DEEP, READ], [RATE, P50, P99, CPU])
     return text, plot("proposals/s", "latency, ms", curves)
 
 
 def growth(results):
     counts = [1, 10, 100, 1000, 10000]
-    columns = [(BASE, column) for column in (RATE, BATCHING, P99, CPU, MEMORY, SETUP)]
+    columns = [(BASE, column) for column in (BATCHING, MEMORY, SETUP)]
     columns += [(Case("restart", 0), READY), (FAILOVER, RECOVERY)]
     rows = [
         [f"{count:,}", *(readable(results.median(case._replace(groups=count), column)) for case, column in columns)]
         for count in counts
     ]
-    curves = {"4,096 in flight": [(count, results.median(BASE._replace(groups=count), RATE)) for count in counts]}
-    return table(["groups", *(column.name for _, column in columns)], rows), plot("groups", "proposals/s", curves)
+    return table(["groups", *(column.name for _, column in columns)], rows), None
 
 
 def idle(results):

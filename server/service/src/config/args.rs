@@ -131,7 +131,7 @@ pub struct ServeArgs {
         default_value = GROUP_DOMAIN,
         help_heading = heading::ROUTING)]
     pub group_domain: Vec<String>,
-    /// The memory budget for writes that await their result. The default shrinks with the memory.
+    /// The memory budget for writes that await their result. The default is lower on a node with little memory.
     ///
     /// All groups share the budget. When it is exhausted, the node rejects writes as busy.
     #[arg(

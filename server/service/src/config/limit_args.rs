@@ -112,7 +112,7 @@ pub struct LimitArgs {
     /// --queue-size, --request-memory and --answer-memory shrink to fit an explicit value, or else that limit.
     #[arg(long, env = "MULTIRAFT_MEMORY", value_name = "SIZE", value_parser = parse_memory, help_heading = heading::LIMITS)]
     pub memory: Option<ByteSize>,
-    /// The memory budget for requests and watches. The default shrinks with the memory.
+    /// The memory budget for requests and watches. The default is lower on a node with little memory.
     ///
     /// A request counts while it is received and processed. One client address or group can take at most three
     /// quarters of the budget.
@@ -124,7 +124,7 @@ pub struct LimitArgs {
         help_heading = heading::LIMITS
     )]
     pub request_memory: ByteSize,
-    /// The memory budget for responses that clients have not read yet. The default shrinks with the memory.
+    /// The memory budget for responses that clients have not read yet. The default is lower on a node with little memory.
     ///
     /// One group, and therefore one response, can take at most three quarters of the budget. With the default, one larger
     /// range can take an eighth of --memory.
