@@ -64,13 +64,12 @@ async fn a_shard_dies() {
     *world.log.disk.lock() = Disk::Kills;
     assert!(propose(&host, GROUP).is_err());
     *world.log.disk.lock() = Disk::Works;
-    while host.metrics().fenced.get() == 0 {
+    let start = Instant::now();
+    while !*world.network.is_shut_down.lock() {
+        assert!(start.elapsed() < DEADLINE, "resting peers are not told");
         std::thread::yield_now();
     }
-    assert!(
-        *world.network.is_shut_down.lock(),
-        "resting peers are not told"
-    );
+    assert_eq!(host.metrics().fenced.get(), 1);
     check_fenced(&world, &host);
 }
 
