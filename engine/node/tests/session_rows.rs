@@ -121,7 +121,9 @@ impl StateMachine for Texts {
         let mut storage = self.storage.lock();
         let mut groups = self.groups.lock().clone();
         if self.bug == Bug::Flush {
-            groups.values_mut().for_each(|group| group.rows.clear());
+            for group in groups.values_mut() {
+                group.rows.clear();
+            }
         }
         storage.disks.insert(self.dir.clone(), groups);
         Ok(())
