@@ -13,6 +13,8 @@ use multiraft_engine::raft::{Group, Limits};
 use multiraft_engine::traits::{PeerAddress, StoredGroup};
 use multiraft_engine::types::{GroupId, HardState, Index, NodeId, Term};
 
+use super::replica::{effects_of, message_from};
+
 const HEARTBEAT: Message = Message::Heartbeat {
     commit: Index::ZERO,
     read_round: 1,
@@ -172,6 +174,33 @@ fn a_witness_is_counted_from_its_barrier_on() {
         let index = Some(Index(12));
         hear(&mut group, 3, Message::ReadIndexResponse { request, index });
         assert_eq!(group.is_counted(), is_counted);
+    }
+}
+
+/// Its addition is at most at the leader's commit index. Members that have applied less may not know of it.
+#[test]
+fn a_joiner_believes_its_removal_only_from_members_that_know_of_its_addition() {
+    for (applied, has_left) in [(11, false), (12, true)] {
+        let mut group = joiner(0);
+        name_barrier(&mut group, 12, 3);
+        let append = Message::AppendEntries {
+            prev_index: Index(12),
+            prev_term: Term(3),
+            commit: Index(12),
+            blocks: Vec::new(),
+        };
+        hear(&mut group, 3, append);
+        let mut membership = three_voters(applied);
+        membership.members.remove(&id(1));
+        let [_, last] = [2, 3].map(|from| {
+            let (membership, applied) = (membership.clone().into(), Index(applied));
+            let notice = Message::Removed {
+                membership,
+                applied,
+            };
+            effects_of(&mut group, message_from(from, Term(3), notice))
+        });
+        assert_eq!(last.left.is_some(), has_left, "{applied}");
     }
 }
 

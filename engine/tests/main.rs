@@ -8,4 +8,6 @@
 mod barrier;
 mod encodings;
 mod extremes;
+mod liveness;
+mod replica;
 mod restore;
