@@ -1,9 +1,11 @@
 //! Shows that the tests would find the bugs they are there for: builds each bug in on purpose, and tries all
 //! scenarios, random histories and random clusters on it. A scenario compares texts: it guards against a change, but
 //! had the bug been there from the start, its text would have it too. So only what a history, a seed or the fuzzer
-//! catches is caught. Where chance has a part in it, the median of several tries counts.
+//! catches is caught. Where chance has a part in it, the median of several tries counts. For a bug that breaks only
+//! liveness, a directed test counts too.
 
 mod cluster;
+mod directed;
 mod fuzz;
 mod patches;
 
@@ -17,6 +19,7 @@ use comfy_table::Table;
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use indicatif::ProgressBar;
 
+use self::directed::Directed;
 use self::fuzz::Fuzzer;
 use self::patches::{Breaks, Patch};
 
@@ -44,6 +47,9 @@ struct Arguments {
     /// Run only the fuzzer, on the bugs of the Raft core and its driver, and print the median time to find each.
     #[arg(long, conflicts_with_all = ["seeds", "tries", "ticks"])]
     fuzz: bool,
+    /// Run only the directed tests, on the bugs that break liveness, and print a failed test for each.
+    #[arg(long, conflicts_with_all = ["seeds", "tries", "ticks", "fuzz"])]
+    directed: bool,
     /// The duration of one search of the fuzzer.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
@@ -111,6 +117,13 @@ fn run_all(arguments: &Arguments) -> Result<ExitCode, String> {
         "dev" => "debug",
         other => other,
     });
+    let directed = Directed::new(&target, &programs);
+    if !arguments.fuzz && bugs.iter().any(|bug| bug.breaks_liveness()) {
+        directed.check_baseline()?;
+    }
+    if arguments.directed {
+        return directed::report(&directed, &bugs);
+    }
     let fuzzer = Fuzzer::new(&programs, arguments);
     if bugs.iter().any(|bug| bug.is_fuzzed()) {
         fuzzer.check_baseline()?;
@@ -119,26 +132,33 @@ fn run_all(arguments: &Arguments) -> Result<ExitCode, String> {
         return Ok(fuzz::report(&fuzzer, &bugs));
     }
     check_baseline(&target, &programs, arguments)?;
-    report(&bugs, &target, &programs, &fuzzer, arguments)
+    report(&bugs, &target, &programs, &fuzzer, &directed, arguments)
 }
 
 /// The bugs that the arguments ask for.
 fn chosen<'a>(bugs: &'a [Patch], arguments: &Arguments) -> Result<Vec<&'a Patch>, String> {
-    let is_in_reach = |bug: &Patch| !arguments.fuzz || bug.is_fuzzed();
+    let obstacle = |bug: &Patch| {
+        if arguments.fuzz && !bug.is_fuzzed() {
+            Some("is not in the Raft core or its driver: omit --fuzz")
+        } else if arguments.directed && !bug.breaks_liveness() {
+            Some("has no line `Breaks: liveness`: omit --directed")
+        } else {
+            None
+        }
+    };
     for name in &arguments.only {
-        match bugs.iter().find(|bug| bug.is_named(name)) {
-            None => return Err(format!("there is no tests/mutation/bugs/{name}.patch")),
-            Some(bug) if !is_in_reach(bug) => {
-                return Err(format!(
-                    "{name} is not in the Raft core or its driver: omit --fuzz"
-                ));
-            }
-            Some(_) => {}
+        let Some(bug) = bugs.iter().find(|bug| bug.is_named(name)) else {
+            return Err(format!("there is no tests/mutation/bugs/{name}.patch"));
+        };
+        if let Some(obstacle) = obstacle(bug) {
+            return Err(format!("{name} {obstacle}"));
         }
     }
     let only = &arguments.only;
     let is_wanted = |bug: &Patch| only.is_empty() || only.iter().any(|name| bug.is_named(name));
-    let chosen = bugs.iter().filter(|bug| is_in_reach(bug) && is_wanted(bug));
+    let chosen = bugs
+        .iter()
+        .filter(|bug| obstacle(bug).is_none() && is_wanted(bug));
     Ok(chosen.collect())
 }
 
@@ -168,6 +188,7 @@ fn report(
     target: &Path,
     programs: &Path,
     fuzzer: &Fuzzer,
+    directed: &Directed,
     arguments: &Arguments,
 ) -> Result<ExitCode, String> {
     let bar = ProgressBar::new(bugs.len() as u64);
@@ -181,6 +202,7 @@ fn report(
         "SEEDS",
         "RULE",
         "FUZZER",
+        "DIRECTED TEST",
     ]);
     let (mut missed, mut rules) = (Vec::new(), BTreeSet::new());
     for bug in bugs {
@@ -195,9 +217,12 @@ fn report(
         if !found.is_caught() && bug.is_fuzzed() {
             finding = fuzzer.measure(bug)?;
         }
-        // As with `--fuzz`, only a safety bug of the core or its driver has to be found.
-        let is_due = bug.breaks().is_none_or(|breaks| breaks == Breaks::Safety);
-        if is_due && !found.is_caught() && finding.is_none() {
+        let mut test = None;
+        if bug.breaks_liveness() {
+            test = directed.first_failure(&bug.name)?;
+        }
+        let is_due = bug.breaks() != Some(Breaks::Nothing);
+        if is_due && !found.is_caught() && finding.is_none() && test.is_none() {
             missed.push(&bug.name);
         }
         rules.extend(
@@ -211,6 +236,7 @@ fn report(
         row.push(finding.map_or("-".to_owned(), |it| {
             format!("{:.2} s: {}", it.seconds, it.rule)
         }));
+        row.push(test.unwrap_or_else(|| "-".to_owned()));
         bar.suspend(|| println!("{}", row.join(" | ")));
         table.add_row(row);
         bar.inc(1);
@@ -235,7 +261,7 @@ fn build(source: &Path, target: &Path, arguments: &Arguments) -> bool {
     command
         .args(["build", "--quiet", "--profile", &arguments.profile])
         .args(["-p", "multiraft-judges", "--bin", "fuzz"]);
-    if !arguments.fuzz {
+    if !arguments.fuzz && !arguments.directed {
         command
             .args(["-p", "multiraft-tests-fuzzing", "--no-default-features"])
             .args(["--bin", "simulate"])

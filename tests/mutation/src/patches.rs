@@ -51,7 +51,9 @@ pub fn copy_with_bugs(root: &Path, copy: &Path) -> io::Result<()> {
     let manifest: toml::Table = manifest.parse().map_err(io::Error::other)?;
     let members = manifest["workspace"]["members"].as_array();
     let members = members.into_iter().flatten().filter_map(|m| m.as_str());
-    let mut names: BTreeSet<OsString> = ["Cargo.toml", "Cargo.lock"].map(OsString::from).into();
+    // A test of the engine compares the manual with the code.
+    let others = ["Cargo.toml", "Cargo.lock", "docs"];
+    let mut names: BTreeSet<OsString> = others.map(OsString::from).into();
     names.extend(members.filter_map(|member| Some(member.split('/').next()?.into())));
     copy_names(root, copy, Path::new(""), &names, &patched)
 }
@@ -117,6 +119,11 @@ impl Patch {
             "nothing" => Some(Breaks::Nothing),
             _ => None,
         }
+    }
+
+    /// Whether it is in the Raft core or its driver, and breaks only liveness.
+    pub fn breaks_liveness(&self) -> bool {
+        self.breaks() == Some(Breaks::Liveness)
     }
 
     /// Whether it changes the Raft core or its driver, which the fuzzer runs.
