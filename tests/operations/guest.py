@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support import PROGRAM, cleanup, need, run
+from support import HERE, PROGRAM, cleanup, need, run
 
 MODULES = ("virtio_pci", "virtio_blk", "virtio_net", "crc32c_generic", "ext4")
 # The API port of the guest. qemu forwards one loopback port to it, and lets the guest reach nothing.
@@ -46,7 +46,8 @@ def build_root(folder, version):
     listed = run("modprobe", "--dirname", folder, "--set-version", version, "--all", "--show-depends", *MODULES)
     modules = list(dict.fromkeys(re.findall(r"^insmod (\S+)", listed, re.M)))
     unshare = shutil.which("unshare")
-    for file in [*modules, unshare, *re.findall(r"(/\S+) \(0x", run("ldd", PROGRAM, unshare))]:
+    run(HERE / "copy-libraries", root, PROGRAM, unshare)
+    for file in [*modules, unshare]:
         copy = root / file.lstrip("/")
         copy.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(file, copy)
