@@ -5,6 +5,7 @@ The node's series must also count the syncs that strace sees.
 """
 
 import contextlib
+import os
 import re
 import signal
 import threading
@@ -99,6 +100,9 @@ def paused(node):
 
 def test():
     need("strace", "xfs_io", "mkfs.ext4")
+    # Another test's new mount namespace would copy the volume's mount, and keep its file system alive after a shutdown.
+    os.unshare(os.CLONE_NEWNS)
+    run("mount", "--make-rprivate", "/")
     one, two, three = nodes = Node(1).start(), Node(2), OnVolume(3).start()
     start_traced(two)
     members = [f"--member={node.id}=127.0.0.1:{node.port + 1}" for node in nodes]
