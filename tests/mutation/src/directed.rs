@@ -51,8 +51,8 @@ impl Directed {
                 return Ok(file.file_name().map(|name| name.display().to_string()));
             }
         }
-        let failures = PROGRAMS.iter().map(|it| self.first_failed_test(bug, it));
-        failures.filter_map(Result::transpose).next().transpose()
+        let mut failures = PROGRAMS.iter().map(|it| self.first_failed_test(bug, it));
+        failures.find_map(Result::transpose).transpose()
     }
 
     fn breaks_rule(&self, bug: &str, scenario: &Path) -> Result<bool, String> {
