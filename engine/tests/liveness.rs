@@ -48,12 +48,12 @@ fn leader(roles: [MemberRole; 3]) -> Group {
 }
 
 /// Proposes the leader's own removal, which becomes entry 11.
-fn propose_own_removal(group: &mut Group) -> Box<ConfChange> {
+fn propose_own_removal(group: &mut Group) -> ConfChange {
     let removal = ConfChange::new(Transition::Auto, vec![Change::Remove(id(1))]);
     let (request, change) = (1, Box::new(removal.clone()));
     step(group, Input::ProposeConfChange { request, change });
     assert_eq!(group.log().last(), Index(11));
-    Box::new(removal)
+    removal
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn a_leader_refuses_proposals_behind_its_own_removal() {
 #[test]
 fn a_leader_steps_down_when_its_removal_takes_effect() {
     let mut group = leader([Voter; 3]);
-    let removal = propose_own_removal(&mut group);
+    let removal = Box::new(propose_own_removal(&mut group));
     hear(&mut group, 2, Term(3), accepted(11));
     assert_eq!(group.role(), RoleName::Leader);
     step(&mut group, Input::ConfChange(Index(11), removal));
