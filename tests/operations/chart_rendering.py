@@ -45,11 +45,12 @@ def check_defaults(found):
         assert {each["name"] for each in variables if each["name"].startswith("AWS_")} == copied
 
 
-def check_reused_values(default):
+def check_reused_values():
     """`helm upgrade --reuse-values` renders the new templates with the former release's values.yaml."""
     shutil.copytree(CHART, "reused")
     shutil.copy(REPOSITORY / "tests/operations/chart_values_0.2.0.yaml", "reused/values.yaml")
-    assert template(chart="./reused") == default
+    # Only this default has changed since then. The upgrade page says that an upgrade keeps the former one.
+    assert template(chart="./reused") == template("--set", "backup.verifyFlags={--all,--max-age=1h}")
 
 
 def check_values(default):
@@ -176,7 +177,7 @@ def test():
     text = template()
     default = specs(text)
     check_defaults(default)
-    check_reused_values(text)
+    check_reused_values()
     check_values(default)
     check_common_labels(default)
     check_security_context(default)
