@@ -1,6 +1,6 @@
 //! The directed tests, for the bugs that break liveness.
 //!
-//! Most of these bugs only delay a group, or stop it in a rare case, so random tests miss them. Each must instead break a rule
+//! Most of these bugs only delay a group, or stop it in a rare case, so a short search misses them. Each must instead break a rule
 //! of the judge in a scenario, or an assertion in the engine's tests. The recorded text of a scenario does not count.
 
 use std::fs;
