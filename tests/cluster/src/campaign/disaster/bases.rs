@@ -6,12 +6,13 @@ use std::time::Duration;
 use multiraft_proto::etcdserverpb::kv_client::KvClient;
 use multiraft_proto::etcdserverpb::{CompactionRequest, PutRequest};
 use tokio::time::sleep;
+use tonic::Status;
 
 use super::super::RETRY;
 use super::super::clients::Client;
 use super::{BUCKET, Disaster, Site};
 use crate::Problem;
-use crate::directory::persist_with;
+use crate::directory::{persist, persist_with, require};
 
 const NAME: &str = "forgetful";
 const KEPT_REVISIONS: usize = 6;
@@ -19,19 +20,25 @@ const BASE_TIME: Duration = Duration::from_millis(2500);
 /// More than memory keeps of a compacted history.
 const VALUE_BYTES: usize = 400_000;
 
+/// Overwrites the group's one key, and returns the new revision.
+async fn put(client: &Client) -> Result<i64, Status> {
+    let request = client.request(PutRequest {
+        key: "key".into(),
+        value: vec![0; VALUE_BYTES].into(),
+        ..PutRequest::default()
+    });
+    let response = KvClient::new(client.channel.clone()).put(request).await?;
+    Ok(response.get_ref().header.unwrap_or_default().revision)
+}
+
 /// Puts and compacts for ever.
 async fn churn(client: Client) {
     let (mut kv, mut revisions) = (KvClient::new(client.channel.clone()), VecDeque::new());
     loop {
-        let put = kv.put(client.request(PutRequest {
-            key: "key".into(),
-            value: vec![0; VALUE_BYTES].into(),
-            ..PutRequest::default()
-        }));
-        revisions.extend(put.await.ok().and_then(|it| it.get_ref().header));
+        revisions.extend(put(&client).await.ok());
         if revisions.len() > KEPT_REVISIONS {
             let compaction = CompactionRequest {
-                revision: revisions.pop_front().unwrap_or_default().revision,
+                revision: revisions.pop_front().unwrap_or_default(),
                 physical: true,
             };
             drop(kv.compact(client.request(compaction)).await);
@@ -59,14 +66,7 @@ impl Disaster {
                 (mood.denies_uploads, mood.denies_bases, mood.base_time) =
                     (false, false, BASE_TIME);
             }
-            // A base alone is too old when it arrives.
-            let line = format!(
-                "backup verify {NAME} --max-age {}ms {BUCKET}",
-                BASE_TIME.as_millis()
-            );
-            // The age counts from the command's start, and the chain that it reads keeps growing.
-            let patience = self.patience();
-            persist_with(&line, patience, patience, || self.program.run(&line)).await?;
+            self.await_slices_after_base(site).await?;
             shows("All is well").await
         };
         tokio::select! {
@@ -83,5 +83,21 @@ impl Disaster {
             .count("gaps", listed.matches("gap:").count());
         let deletion = format!("group delete {NAME} --confirm {NAME} --now");
         self.insist(site, &deletion).await.map(drop)
+    }
+
+    /// Waits until the backup has a write from after this call, and ends with a slice. A backup of bases alone never does.
+    async fn await_slices_after_base(&self, site: &Site) -> Result<(), Problem> {
+        let (client, patience) = (site.client(NAME), self.patience());
+        let earlier = persist(NAME, patience, || put(&client)).await?;
+        let has_caught_up = || async {
+            let verified = self.verify(NAME).await;
+            let row = verified.row(NAME);
+            // The bases are listed last, so they include each one that the command has read.
+            let base = self.bucket.newest_base().map(|it| it.revision);
+            let is_later = base.is_some_and(|it| row["revision"].as_i64() > Some(it.max(earlier)));
+            require(verified.is_success && is_later, &(earlier, base, row))
+        };
+        // One attempt reads the whole chain, which keeps growing.
+        persist_with("slices follow the base", patience, patience, has_caught_up).await
     }
 }

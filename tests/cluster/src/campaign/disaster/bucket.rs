@@ -12,6 +12,7 @@ use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use multiraft_server_backup::name::{Name, Piece};
 use multiraft_server_backup::time::Time;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
@@ -103,6 +104,16 @@ impl Bucket {
 
     pub fn names(&self) -> BTreeSet<String> {
         self.objects.lock().keys().cloned().collect()
+    }
+
+    /// Returns the last base of the group with the highest id.
+    pub fn newest_base(&self) -> Option<Piece> {
+        let objects = self.objects.lock();
+        // A name begins with the prefix and the cluster's folder.
+        let pieces = objects
+            .keys()
+            .filter_map(|name| Piece::parse(name.splitn(3, '/').nth(2)?));
+        pieces.filter(Piece::is_base).max()
     }
 
     fn list(&self, query: &BTreeMap<String, String>) -> String {
