@@ -59,11 +59,12 @@ step_when_idle() {
     } >"$(mktemp "$logs/background.XXX")" 2>&1 &
 }
 
-# A test that hangs fails its own program, and the others still run.
+# A test that hangs fails its own program, and the others still run. The third tier (`--all`) makes some programs run much longer.
 limit_test_programs() {
-    local host
+    local host minutes=30
+    [ "${1:-}" != --all ] || minutes=75
     host=$(rustc --print host-tuple | tr 'a-z-' 'A-Z_')
-    export "CARGO_TARGET_${host}_RUNNER=timeout --foreground --verbose 30m"
+    export "CARGO_TARGET_${host}_RUNNER=timeout --foreground --verbose ${minutes}m"
 }
 
 check_dependencies() {
