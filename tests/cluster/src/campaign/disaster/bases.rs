@@ -1,4 +1,7 @@
 //! A group whose history is shorter than the upload of its base. It must catch up after a gap.
+//!
+//! Slices must therefore go on during that upload. The bucket accepts the base only after such a slice, so the machine's speed does not
+//! decide the result.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,6 +13,7 @@ use tonic::Status;
 
 use super::super::RETRY;
 use super::super::clients::Client;
+use super::bucket::{Bases, Mood};
 use super::{BUCKET, Disaster, Site};
 use crate::Problem;
 use crate::directory::{persist, persist_with, require};
@@ -51,53 +55,63 @@ impl Disaster {
     pub(super) async fn check_bases(&self, site: &Site) -> Result<(), Problem> {
         self.insist(site, &format!("group create {NAME}")).await?;
         self.insist(site, "backup now").await?;
+        let usual = self.bucket.mood.lock().clone();
         let shows = |words| self.await_top(site, words);
         let check = async {
-            self.bucket.mood.lock().denies_bases = true;
+            self.bucket.mood.lock().bases = Bases::Denied;
             drop(
                 site.command(&self.program, &format!("backup now {NAME} --base"))
                     .await,
             );
             shows("cannot maintain its backup").await?;
-            self.bucket.mood.lock().denies_uploads = true;
-            sleep(2 * BASE_TIME).await;
-            {
-                let mut mood = self.bucket.mood.lock();
-                (mood.denies_uploads, mood.denies_bases, mood.base_time) =
-                    (false, false, BASE_TIME);
-            }
-            self.await_slices_after_base(site).await?;
+            self.cause_gap(site, &usual).await?;
             shows("All is well").await
         };
         tokio::select! {
             checked = check => checked?,
             () = churn(site.client(NAME)) => unreachable!("it has no end"),
         }
-        self.bucket.mood.lock().base_time = Duration::ZERO;
-        let listed = self
-            .program
-            .run(&format!("backup list {NAME} {BUCKET}"))
-            .await?;
-        self.report
-            .lock()
-            .count("gaps", listed.matches("gap:").count());
+        *self.bucket.mood.lock() = usual;
         let deletion = format!("group delete {NAME} --confirm {NAME} --now");
         self.insist(site, &deletion).await.map(drop)
     }
 
-    /// Waits until the backup has a write from after this call, and ends with a slice. A backup of bases alone never does.
-    async fn await_slices_after_base(&self, site: &Site) -> Result<(), Problem> {
-        let (client, patience) = (site.client(NAME), self.patience());
-        let earlier = persist(NAME, patience, || put(&client)).await?;
+    /// Repeats ever longer outages of the bucket until one leaves a gap. The backup must catch up after each.
+    ///
+    /// A leader drops compacted changes in the background, so a short outage may leave none.
+    async fn cause_gap(&self, site: &Site, usual: &Mood) -> Result<(), Problem> {
+        let (client, mut outage) = (site.client(NAME), 2 * BASE_TIME);
+        loop {
+            self.bucket.mood.lock().denies_uploads = true;
+            sleep(outage).await;
+            let missed = persist(NAME, self.patience(), || put(&client)).await?;
+            *self.bucket.mood.lock() = Mood {
+                bases: Bases::Slow(BASE_TIME),
+                ..usual.clone()
+            };
+            self.await_backup_beyond(missed).await?;
+            let line = format!("backup list {NAME} {BUCKET}");
+            let gaps = self.program.run(&line).await?.matches("gap:").count();
+            if gaps > 0 {
+                self.report.lock().count("gaps", gaps);
+                return Ok(());
+            }
+            if outage > self.patience() {
+                return Err(Problem(format!("bases: no gap after {outage:?}")));
+            }
+            outage *= 2;
+        }
+    }
+
+    async fn await_backup_beyond(&self, revision: i64) -> Result<(), Problem> {
         let has_caught_up = || async {
             let verified = self.verify(NAME).await;
             let row = verified.row(NAME);
-            // The bases are listed last, so they include each one that the command has read.
-            let base = self.bucket.newest_base().map(|it| it.revision);
-            let is_later = base.is_some_and(|it| row["revision"].as_i64() > Some(it.max(earlier)));
-            require(verified.is_success && is_later, &(earlier, base, row))
+            let is_beyond = row["revision"].as_i64() > Some(revision);
+            require(verified.is_success && is_beyond, row)
         };
         // One attempt reads the whole chain, which keeps growing.
-        persist_with("slices follow the base", patience, patience, has_caught_up).await
+        let what = format!("a backup beyond revision {revision}");
+        persist_with(&what, self.patience(), self.patience(), has_caught_up).await
     }
 }

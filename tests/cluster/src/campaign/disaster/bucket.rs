@@ -25,6 +25,16 @@ use tokio::time::Instant;
 /// The timeout of the clients' requests.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The server's treatment of the upload of a base.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub enum Bases {
+    #[default]
+    Accepted,
+    Denied,
+    /// The upload takes so long. It gets "503 `SlowDown`" until a slice that continues the base has arrived.
+    Slow(Duration),
+}
+
 /// How the server treats requests.
 #[derive(Debug, Default, Clone)]
 pub struct Mood {
@@ -35,9 +45,7 @@ pub struct Mood {
     /// So many of the next requests get no response.
     pub unanswered: u32,
     pub denies_uploads: bool,
-    pub denies_bases: bool,
-    /// The upload of a base takes so long.
-    pub base_time: Duration,
+    pub bases: Bases,
     /// As with Object Lock, an upload needs a checksum.
     pub needs_checksums: bool,
 }
@@ -106,14 +114,16 @@ impl Bucket {
         self.objects.lock().keys().cloned().collect()
     }
 
-    /// Returns the last base of the group with the highest id.
-    pub fn newest_base(&self) -> Option<Piece> {
-        let objects = self.objects.lock();
+    /// Whether `name` is a base that no stored slice continues.
+    fn is_lone_base(&self, name: &str) -> bool {
         // A name begins with the prefix and the cluster's folder.
-        let pieces = objects
-            .keys()
-            .filter_map(|name| Piece::parse(name.splitn(3, '/').nth(2)?));
-        pieces.filter(Piece::is_base).max()
+        let parse = |name: &str| Piece::parse(name.splitn(3, '/').nth(2)?);
+        parse(name).filter(Piece::is_base).is_some_and(|base| {
+            let objects = self.objects.lock();
+            let mut pieces = objects.keys().filter_map(|name| parse(name));
+            !pieces
+                .any(|it| !it.is_base() && it.timeline == base.timeline && it.from == base.revision)
+        })
     }
 
     fn list(&self, query: &BTreeMap<String, String>) -> String {
@@ -200,10 +210,14 @@ async fn serve(
     let name = uri.path().splitn(3, '/').nth(2).unwrap_or_default();
     let lacks_checksum = mood.needs_checksums && !headers.contains_key("x-amz-checksum-sha256");
     let is_base = method == Method::PUT && name.contains("/base/");
-    if is_base {
-        tokio::time::sleep(mood.base_time).await;
+    if is_base && let Bases::Slow(time) = mood.bases {
+        tokio::time::sleep(time).await;
+        if bucket.is_lone_base(name) {
+            return error(StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
+        }
     }
-    let is_denied = mood.denies_uploads || lacks_checksum || (is_base && mood.denies_bases);
+    let is_denied =
+        mood.denies_uploads || lacks_checksum || (is_base && mood.bases == Bases::Denied);
     match method {
         Method::GET if query.contains_key("list-type") => bucket.list(&query).into_response(),
         Method::GET => (bucket.get(name, &headers))
