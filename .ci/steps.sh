@@ -30,9 +30,10 @@ third_tier=(
     a_cluster_of_packaged_machines_is_mended_by_the_manual
     a_cluster_is_well_after_each_remedy
     # Other platforms
-    a_node_follows_the_memory_limits_of_cgroup_v2
     a_backup_outlasts_the_unusual_responses_of_s3_servers
 )
+# This test of the third tier runs alone. Its emulator is one thread, and would get a small part of a core beside whole clusters.
+emulated=a_node_follows_the_memory_limits_of_cgroup_v2
 # This test mostly waits. In its turn it would run alone at the end, so it starts beside the first ignored tests.
 short_campaign=a_sick_node_hurts_no_tenant
 logs=$(mktemp -d)
@@ -98,12 +99,13 @@ build_releases() {
     done
 }
 
-test_short_campaign() {
-    cargo test --workspace --locked --tests -- --ignored "$short_campaign"
+# Usage: test_apart NAME
+test_apart() {
+    cargo test --workspace --locked --tests -- --ignored "$1"
 }
 
 test_ignored() {
-    local skipped=("${on_request[@]}" "$short_campaign")
+    local skipped=("${on_request[@]}" "$short_campaign" "$emulated")
     if [ "${1:-}" != --all ]; then
         skipped+=("${third_tier[@]}")
         echo "NOT CHECKED: the third tier, which \`.ci/run --all\` and the release check run." >>"$logs/summary"

@@ -2,6 +2,7 @@
 """Under a real kernel with cgroup v2, a growing tenant stops at each kind of memory limit, and its neighbour goes on."""
 
 import itertools
+from pathlib import Path
 
 from guest import Guest
 from json_calls import Endpoint, b64
@@ -42,8 +43,7 @@ def check_stop():
     NEIGHBOUR.put("key", "value")
 
 
-def test():
-    guest = Guest(BASE_PORT)
+def check_limits(guest):
     guest.run(f"echo +memory >/sys/fs/cgroup/cgroup.subtree_control && mkdir -p {OWN} && echo +memory >{PARENT}/cgroup.subtree_control")
 
     guest.run(f"echo {LIMIT_MIB}M >{OWN}/memory.high && echo 512M >{OWN}/memory.max")
@@ -62,6 +62,16 @@ def test():
     start(guest, f"--memory-limit={LIMIT_MIB}MiB")
     check_stop()
     stop(guest)
+
+
+def test():
+    guest = Guest(BASE_PORT)
+    try:
+        check_limits(guest)
+    finally:
+        # A failure shows this file. An ended guest cannot send it.
+        if guest.process.poll() is None:
+            Path("node.log").write_text(guest.run("touch /disk/log; cat /disk/log"))
 
 
 if __name__ == "__main__":
