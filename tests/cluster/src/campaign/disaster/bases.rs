@@ -1,7 +1,7 @@
 //! A group whose history is shorter than the upload of its base. It must catch up after a gap.
 //!
-//! Slices must therefore go on during that upload. The bucket accepts the base only after such a slice, so the machine's speed does not
-//! decide the result.
+//! Slices must therefore go on during that upload. The bucket accepts the base only after such a slice, so a node without that rule fails
+//! at any speed of the machine.
 
 use std::collections::VecDeque;
 use std::time::Duration;

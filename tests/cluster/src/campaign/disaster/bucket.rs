@@ -31,7 +31,7 @@ pub enum Bases {
     #[default]
     Accepted,
     Denied,
-    /// The upload takes so long. It gets "503 `SlowDown`" until a slice that continues the base has arrived.
+    /// Each attempt takes this time, and gets "503 `SlowDown`" until a slice that continues the base has arrived.
     Slow(Duration),
 }
 
