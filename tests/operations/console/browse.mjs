@@ -47,7 +47,10 @@ async function find(group) {
 }
 
 async function act(within, label, command, confirm) {
-  await click('button', label, within);
+  // A refresh can move a button between the press and the release of the mouse. One event cannot miss it.
+  const button = within.getByRole('button', { name: label }).first();
+  await button.hover();
+  await button.dispatchEvent('click');
   const dialog = page.getByRole('dialog');
   await sees(command, dialog);
   if (label === 'Remove') await picture('action');
@@ -200,7 +203,10 @@ async function acts() {
   await (await download).saveAs('shop.db');
   await find('search');
   const third = row('Members', /^3/);
+  const snapshot = await third.getByRole('button', { name: 'Snapshot' }).elementHandle();
   await act(third, 'Promote', 'group promote 2 --node 3', 'Promote node 3');
+  await sees('Make leader', third);
+  assert.equal(await snapshot.textContent(), 'Snapshot…', 'a refresh has given a button another action');
   await act(third, 'Snapshot', `group snapshot 2 --endpoint ${nodes[2]}`, 'Make a snapshot');
   // A row is found again for each action, and a replica that responds late loses its role for a moment. Only the id is stable.
   const heir = await row('Members', 'follower').locator('td').first().textContent();

@@ -22,6 +22,9 @@ function set(element, key, value) {
   else element.setAttribute(key, value);
 }
 
+/** The title of a button names its action. A button is not reused for another action, which would inherit its focus or a click on it. */
+const isReusable = (old, fresh) => old.nodeName === fresh.nodeName && (old.nodeName !== 'BUTTON' || old.title === fresh.title);
+
 /** Changes only what differs, so that focus, selection and scrolling outlive a refresh. */
 export function fill(parent, ...children) {
   const fresh = [...h('div', children).childNodes];
@@ -29,7 +32,7 @@ export function fill(parent, ...children) {
   fresh.forEach((node, at) => {
     const old = parent.childNodes[at];
     if (!old) parent.append(node);
-    else if (old.nodeName !== node.nodeName) old.replaceWith(node);
+    else if (!isReusable(old, node)) old.replaceWith(node);
     else if (node instanceof Element) update(old, node);
     else if (old.data !== node.data) old.data = node.data;
   });
