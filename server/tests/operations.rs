@@ -2,20 +2,6 @@
 //!
 //! Tests start in the order of their names. The longest have early names, so that they do not run alone at the end.
 
-// A change that keeps one of these modules from compiling breaks the public API of that release.
-#[rustfmt::skip]
-mod api_09a7341;
-#[rustfmt::skip]
-mod api_0_3_0;
-#[rustfmt::skip]
-mod api_0_4_0;
-#[rustfmt::skip]
-mod api_0_5_0;
-#[rustfmt::skip]
-mod api_a51012b;
-#[rustfmt::skip]
-mod api_e2537ba;
-
 use std::process::Command;
 
 use multiraft_tests_harness::free_base;

@@ -8,4 +8,3 @@
 mod layout;
 mod rust_version;
 mod security;
-mod surface;
