@@ -2,7 +2,7 @@
 # The tools, the cache and the builds that .ci/run, .ci/release and .ci/deep share.
 
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/multiraft
-latest_release=ad395cf
+latest_release=c2f6763
 # These tests have builds of ten minutes. .ci/run skips them, and .ci/deep runs them.
 on_request=(a_release_build_does_the_same a_kubernetes_api_server_finds_an_etcd)
 # The settings for repeated debug builds. An optimised build must not get them.

@@ -3,15 +3,8 @@
 
 # The third tier, which only `.ci/run --all` runs. docs/testing.md says which tests belong here.
 third_tier=(
-    # Upgrades from the releases before the last
-    a_rolling_upgrade_and_a_roll_back
-    a_rolling_upgrade_from_a51012b
-    a_rolling_upgrade_from_e2537ba
-    a_rolling_upgrade_from_9491041
-    etcd_members_of_a51012b
-    etcd_members_of_e2537ba
-    etcd_members_of_9491041
-    tenants_come_and_go_during_a_rolling_upgrade
+    # The upgrade from the latest release, which has to be built first
+    a_cluster_of_the_latest_release_is_upgraded
     # Longer runs of judges that the other tiers run too
     every_rule_holds_under_every_fault
     random_histories_of_the_log_hold
@@ -90,13 +83,11 @@ fetch_second_tier() {
         cargo fetch --locked --quiet --manifest-path tests/etcd/rust_client/Cargo.toml
 }
 
-# The tests would build these releases themselves, and starve the tests beside them.
-build_releases() {
-    local release program operations=$CARGO_TARGET_DIR/tmp/operations
+# The test of the upgrade would build this release itself, and starve the tests beside it.
+build_latest_release() {
+    local program operations=$CARGO_TARGET_DIR/tmp/operations
     mkdir -p "$operations"
-    for release; do
-        program=$(tests/operations/build-previous "$cache" "$release") && ln -sf "$program" "$operations" || return
-    done
+    program=$(tests/operations/build-previous "$cache" "$latest_release") && ln -sf "$program" "$operations"
 }
 
 # Usage: test_apart NAME

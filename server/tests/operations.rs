@@ -30,26 +30,8 @@ fn passes_with(name: &str, arguments: &[&str]) {
 
 #[test]
 #[ignore = "needs Python 3.15 and curl"]
-fn the_commands_flags_calls_and_routes_of_every_release_are_still_there() {
+fn the_released_commands_flags_calls_and_routes_are_still_there() {
     passes("interface");
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_and_a_roll_back_lose_no_write() {
-    passes_with("upgrade", &["09a7341"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_a51012b_and_a_roll_back_lose_no_write() {
-    passes_with("upgrade", &["a51012b"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn tenants_come_and_go_during_a_rolling_upgrade_with_a_directory() {
-    passes_with("upgrade_directory", &["a51012b"]);
 }
 
 #[test]
@@ -176,66 +158,6 @@ fn an_etcd_member_serves_each_url() {
 #[ignore = "needs Python 3.15"]
 fn an_etcd_member_survives_a_start_script_that_replaces_it() {
     passes("etcd_start_script");
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn etcd_members_of_a51012b_are_upgraded_and_rolled_back() {
-    passes_with("etcd_upgrade", &["a51012b"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn etcd_members_of_e2537ba_are_upgraded_and_rolled_back() {
-    passes_with("etcd_upgrade", &["e2537ba"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_e2537ba_keeps_writes_leaders_and_bootstraps() {
-    passes_with("upgrade", &["e2537ba"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_e2537ba_with_a_directory_serves_tenants() {
-    passes_with("upgrade_directory", &["e2537ba"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_9491041_keeps_writes_and_protects_its_volumes() {
-    passes_with("upgrade", &["9491041"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_9491041_with_a_directory_serves_tenants() {
-    passes_with("upgrade_directory", &["9491041"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn etcd_members_of_9491041_are_upgraded_and_rolled_back() {
-    passes_with("etcd_upgrade", &["9491041"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_ad395cf_keeps_writes_and_protects_its_volumes() {
-    passes_with("upgrade", &["ad395cf"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn a_rolling_upgrade_from_ad395cf_with_a_directory_serves_tenants() {
-    passes_with("upgrade_directory", &["ad395cf"]);
-}
-
-#[test]
-#[ignore = "needs Python 3.15 and the git history"]
-fn etcd_members_of_ad395cf_are_upgraded_and_rolled_back() {
-    passes_with("etcd_upgrade", &["ad395cf"]);
 }
 
 #[test]

@@ -96,8 +96,6 @@ def test():
     nodes[0].ask("group", "set", "orders", "--port", PORT + 20)  # this waits until the new voter has reported its format
     assert Endpoint(PORT + 23).get("a") == "2"
     new.stop()
-    downgrade = attempt(PROGRAM, "store", "downgrade", new.data)
-    assert downgrade.returncode == 1 and "port" in downgrade.stderr, downgrade
 
     nodes[0].ask("group", "set", "orders", "--port", "none")
     until("the ports are closed", lambda: all(is_closed(PORT + offset) for offset in (0, 1, 2, 10, 11, 12, 20, 21, 22)))

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Each command, flag, variable, RPC, message field and HTTP route of every release is still there.
+"""Each command, flag, variable, RPC, message field and HTTP route that a release has recorded is still there.
 
 `interface.py PROGRAM BASE-PORT` checks. With MULTIRAFT_RELEASE=NAME it records tests/compat/golden/NAME/interface.txt from that program.
 A line of such a file is `SUBJECT: FACT FACT ...`. The settings of configuration files are checked by server/tests/golden.rs.
@@ -38,16 +38,6 @@ GATEWAY = """kv/range kv/rangestream kv/put kv/deleterange kv/txn kv/compaction 
     maintenance/snapshot maintenance/transfer-leadership""".split()
 REFLECTION = "grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 UNIMPLEMENTED = 12
-ADMIN = "multiraft.admin.v1"
-# Where two releases contradict each other, the later one counts: (release, subject, fact), or all facts of a subject.
-SUPERSEDED = {
-    # `dev --fresh` deletes its directory, so it must not take the variable of `serve`.
-    ("ef8e1ed", "command dev", "--data-dir:MULTIRAFT_DATA_DIR"),
-    # Export and Import carry etcd's snapshot format under the same method names and field numbers.
-    ("ef8e1ed", f"rpc {ADMIN}.Admin/Export", f"gives={ADMIN}.BackupPart"),
-    ("ef8e1ed", f"message {ADMIN}.ImportRequest", f"2=backup:{ADMIN}.BackupPart"),
-    *(("ef8e1ed", f"message {ADMIN}.{name}", None) for name in "BackupPart BackupHeader BackupEnd ImportResponse".split()),
-}
 
 
 def flag_facts(block):
@@ -162,15 +152,11 @@ def routes(node, found):
         found[f"route {route}"] = {"served"}
 
 
-def interface(hidden_commands):
+def interface():
     found = {}
     commands([], found)
-    for subject in hidden_commands:
-        if subject not in found:
-            commands(subject.split()[1:], found)
     node = Node(1, "--segment-size", "64KiB")
     node.process = spawn(node.data, PROGRAM, *node.arguments)
-    # The commands that create a group differ between releases, and this call does not.
     member = [(1, 1), (2, "127.0.0.1"), (3, node.port + 1), (4, 1)]
     bootstrap = curl(node, "atomix.multiraft.v1.Node/Bootstrap", [(1, [(1, 1), (2, member)])])
     until("the node starts", lambda: attempt(*bootstrap).returncode == 0)
@@ -185,7 +171,7 @@ def record(release):
     file = REPOSITORY / "tests/compat/golden" / release / "interface.txt"
     assert not file.exists(), f"{file} exists, and never changes"
     file.parent.mkdir(exist_ok=True)
-    file.write_text("".join(f"{subject}: {' '.join(sorted(facts))}\n" for subject, facts in sorted(interface([]).items())))
+    file.write_text("".join(f"{subject}: {' '.join(sorted(facts))}\n" for subject, facts in sorted(interface().items())))
 
 
 def test():
@@ -194,11 +180,10 @@ def test():
         for subject, facts in (line.split(": ") for line in file.read_text().splitlines()):
             promised |= {(file.parent.name, subject, fact) for fact in facts.split()}
     assert len(promised) > 1000, "the recorded interfaces are missing"
-    found = interface(sorted({subject for _, subject, _ in promised if subject.startswith("command ")}))
-    kept = {promise for promise in promised - SUPERSEDED if (*promise[:2], None) not in SUPERSEDED}
-    broken = sorted(f"{release}: {subject}: {fact}" for release, subject, fact in kept if fact not in found.get(subject, ()))
+    found = interface()
+    broken = sorted(f"{release}: {subject}: {fact}" for release, subject, fact in promised if fact not in found.get(subject, ()))
     assert not broken, "gone since a release:\n" + "\n".join(broken)
-    print(f"{len(kept)} facts hold")
+    print(f"{len(promised)} facts hold")
 
 
 if __name__ == "__main__":

@@ -35,7 +35,7 @@ from release import (
 )
 from support import DEPLOY, REPOSITORY, attempt, run, shell_blocks
 
-PREVIOUS_COMMIT = "ad395cf"
+PREVIOUS_COMMIT = "c2f6763"
 DEFINITIONS = definitions("cert-manager.io/v1", "Certificate", "Issuer")
 DEFINITIONS += definitions("monitoring.coreos.com/v1", "PodMonitor", "PrometheusRule")
 INSTALL, FOUND = steps("Install")[0].splitlines()
