@@ -22,9 +22,7 @@ use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 
-pub(crate) use self::state::ApplyState;
-// `Place` is the public name of the same type.
-pub use self::state::ApplyState as Place;
+pub use self::state::ApplyState;
 use self::state::WaitingProposal;
 use crate::block::{Entry, lists};
 use crate::error::ProposeError;

@@ -17,7 +17,6 @@
 )]
 
 pub(crate) mod chunks;
-#[doc(hidden)]
 pub mod lists;
 
 use bytes::{BufMut, Bytes};

@@ -5,9 +5,9 @@
 
 use crate::config::ConfigError;
 use crate::raft::effects::Refusal;
+use crate::raft::extensions::recovery::RecoveryRefusal;
 use crate::raft::membership::{DataMembers, MembershipError};
 use crate::raft::message::JoinRefusal;
-use crate::raft::recovery::RecoveryRefusal;
 use crate::snapshot::SnapshotError;
 use crate::traits::LogError;
 use crate::types::GroupId;
@@ -61,8 +61,8 @@ pub enum ProposeError {
     )]
     Stateless(GroupId),
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error("not accepted: {0}")]
-    Fenced(LogError),
+    #[error("not accepted: this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down. The proposal may or may not take effect.
     #[error("the node is stopping")]
     Stopped,
@@ -107,8 +107,8 @@ pub enum ChangeMembershipError {
     #[error("the outcome is unknown: the leader's answer was lost")]
     Unknown,
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error("not accepted: {0}")]
-    Fenced(LogError),
+    #[error("not accepted: this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down. The change may or may not take effect.
     #[error("the node is stopping")]
     Stopped,
@@ -134,8 +134,8 @@ pub enum ReadError {
     #[error("group {0} has no usable state on this node at the moment, ask another node")]
     Stateless(GroupId),
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error("cannot read: {0}")]
-    Fenced(LogError),
+    #[error("cannot read: this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
@@ -171,8 +171,8 @@ pub enum BootstrapError {
     #[error("the log's disk is full")]
     DiskFull,
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error(transparent)]
-    Fenced(LogError),
+    #[error("this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
@@ -210,8 +210,8 @@ pub enum JoinError {
     #[error("the log's disk is full")]
     DiskFull,
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error(transparent)]
-    Fenced(LogError),
+    #[error("this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
@@ -229,8 +229,8 @@ pub enum LeaveError {
     #[error("this node is the group's last voter with data, and there are other members")]
     LastVoter,
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error(transparent)]
-    Fenced(LogError),
+    #[error("this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,
@@ -247,8 +247,8 @@ pub enum RecoverError {
     #[error(transparent)]
     Refused(RecoveryRefusal),
     /// A fatal error has fenced this node. It serves nothing until it is restarted.
-    #[error(transparent)]
-    Fenced(LogError),
+    #[error("this node has stopped serving: {0}")]
+    Fenced(NodeFailure),
     /// The node is shutting down.
     #[error("the node is stopping")]
     Stopped,

@@ -52,7 +52,6 @@ use self::applied::AppliedIndexes;
 use self::applying::ApplyStage;
 use self::balance::BusyTime;
 use self::failure::FailureState;
-#[doc(hidden)]
 pub use self::failure::panic_message;
 pub use self::leadership::HandedOver;
 pub use self::requests::Pending;

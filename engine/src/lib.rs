@@ -20,17 +20,12 @@
 //! | Supply a log or a transport | [`traits`], [`block`], [`types`] |
 //! | Study the algorithm | [`raft`] for one group, then [`shard`] for the loop over many |
 //!
-//! The crate `multiraft` assembles this engine with a log and a transport, and is the easier way to embed it.
+//! This crate is internal, and promises no stable API. The crate `multiraft` assembles it with a log and a transport, for embedding.
 #![forbid(unsafe_code)]
 
-// `#[cfg_attr(doc, doc(hidden))]` marks a released item that only exposes internals. It is left out of the rustdoc, but stays
-// under the compatibility promise and its tests. An item with a plain `#[doc(hidden)]` was never public, and may change.
-#[cfg_attr(doc, doc(hidden))]
 pub mod apply;
-#[cfg_attr(doc, doc(hidden))]
 pub mod backoff;
 pub mod block;
-#[cfg_attr(doc, doc(hidden))]
 pub mod budget;
 mod compat;
 pub mod config;
@@ -41,25 +36,19 @@ pub mod events;
 pub mod host;
 mod interner;
 pub mod leading;
-#[cfg_attr(doc, doc(hidden))]
 pub mod mailbox;
 pub mod metrics;
-#[doc(hidden)]
 pub mod outage;
-#[doc(hidden)]
 pub mod prefetch;
 pub mod raft;
 pub mod shard;
-#[doc(hidden)]
 pub mod shortage;
 mod small_queue;
 pub mod snapshot;
-#[doc(hidden)]
 pub mod space;
-#[cfg_attr(doc, doc(hidden))]
 pub mod start;
 pub mod state_machine;
-#[cfg_attr(doc, doc(hidden))]
 pub mod task_queue;
 pub mod traits;
 pub mod types;
+mod withdrawal;

@@ -51,7 +51,6 @@ mod reservation;
 mod retention;
 mod run_queue;
 #[cfg(feature = "scenarios")]
-#[doc(hidden)]
 pub mod scenarios;
 mod snapshots;
 mod status;
@@ -73,7 +72,6 @@ pub use self::fetches::{Fetch, Fetched};
 pub use self::loading::Loaded;
 pub use self::moving::Moved;
 use self::moving::PendingMove;
-#[doc(hidden)]
 pub use self::peer_budget::{Backlog, PeerBudget};
 pub(crate) use self::rejoining::RejoinPolicy;
 use self::removal::{OrphanSnapshots, PendingRemoval};
@@ -81,7 +79,6 @@ use self::replica::Replica;
 use self::replicas::Replicas;
 use self::run_queue::RunQueue;
 pub use self::status::{FollowerStatus, GroupStatus, GroupSummary};
-#[doc(hidden)]
 pub use self::supervision::Supervision;
 use self::turn::Turn;
 use crate::config::Config;
@@ -166,7 +163,6 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Checks each replica's invariants after each of its steps, for simulators.
-    #[doc(hidden)]
     #[must_use]
     pub fn checking_invariants(mut self) -> Self {
         self.turn.checks_invariants = true;
@@ -217,13 +213,11 @@ impl<P, R> Shard<P, R> {
     }
 
     /// Sets the state that all shards of the node share with the server, the layer above the engine that manages their replicas.
-    #[doc(hidden)]
     pub fn supervise(&mut self, supervision: Arc<Supervision>) {
         self.turn.supervision = supervision;
     }
 
     /// Whether the transport may delay a message that the last turn has returned. It may if no client waits for that message.
-    #[doc(hidden)]
     pub fn may_defer(&self, envelope: &Envelope) -> bool {
         let replica = self.groups.get(&envelope.group);
         replica.is_some_and(|replica| replica.raft.may_defer(envelope.to, &envelope.message))

@@ -26,7 +26,6 @@ use std::sync::Arc;
 pub use self::restoring::restore;
 pub(crate) use self::task::delete_snapshots;
 pub use self::task::{SnapshotDone, SnapshotTask};
-pub use crate::compat::names::forget;
 use crate::raft::effects::Snapshot;
 use crate::space::Account;
 use crate::types::{GroupId, Index, NodeId};
@@ -227,7 +226,6 @@ pub struct Travelling {
 
 /// Whether a log is long enough to justify a snapshot of the whole state. The log must have at least a quarter of the state's size,
 /// not counting the state's first 4 MiB. A snapshot then writes at most four bytes for each logged byte, plus those 4 MiB.
-#[doc(hidden)]
 pub fn is_worth_saving(log_bytes: u64, state_bytes: u64) -> bool {
     const CHEAP_BYTES: u64 = 4 << 20;
     log_bytes >= state_bytes.saturating_sub(CHEAP_BYTES) / 4

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-pub use crate::compat::names::forget_left;
 use crate::config::Config;
 use crate::description::{Description, Standing};
 use crate::error::StartError;
@@ -223,7 +222,7 @@ fn adopt_newer_membership(
 ///
 /// # Errors
 /// Fails if the state machine as a whole has failed.
-pub(crate) fn finish_deletion<M: StateMachine>(
+pub fn finish_deletion<M: StateMachine>(
     group: GroupId,
     machine: &M,
     store: &dyn SnapshotStore,

@@ -8,11 +8,10 @@
 use bytes::Bytes;
 
 use crate::block::Entry;
-#[doc(hidden)]
-pub use crate::compat::withdrawal::Withdrawal;
 use crate::leading::Leading;
 use crate::snapshot::{SnapshotIn, SnapshotView};
 use crate::types::{GroupId, Index, Term};
+pub use crate::withdrawal::Withdrawal;
 
 /// The replicated state of all groups of a node.
 ///
@@ -120,7 +119,6 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Returns the estimated size of a group's snapshot in bytes, or zero if it is unknown. The call must not block, because it is
     /// made by a *shard*, one of the engine's event loops, each of which runs many groups.
-    #[doc(hidden)]
     fn snapshot_bytes(&self, group: GroupId) -> u64 {
         let _ = group;
         0
@@ -128,13 +126,11 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Returns the size below which a snapshot counts as small. The engine writes or restores many small snapshots concurrently,
     /// on threads in addition to [`crate::config::Config::snapshot_threads`]. Zero disables these extra threads.
-    #[doc(hidden)]
     fn small_snapshot_bytes(&self) -> u64 {
         0
     }
 
     /// Whether `command` is only maintenance: nodes propose it on their own, and it contains no client data.
-    #[doc(hidden)]
     fn is_upkeep(&self, command: &Bytes) -> bool {
         let _ = command;
         false
@@ -150,14 +146,12 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Whether [`StateMachine::try_apply`] and the application's event handler may be called on any thread, including those of an
     /// async runtime. If true, a thread that submits a request to an idle shard may run that shard's loop itself.
-    #[doc(hidden)]
     fn runs_on_any_thread(&self) -> bool {
         false
     }
 
     /// Like [`StateMachine::apply`], but stops before the first entry that would block or take long. Returns outputs only for
     /// the entries that it applied.
-    #[doc(hidden)]
     fn try_apply(
         &self,
         entries: &[(GroupId, Entry)],
@@ -203,7 +197,6 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Called when a restore has failed for a transient reason, such as a lack of file descriptors or memory. Returns whether the
     /// engine should retry. An implementation that returns true should sleep first.
-    #[doc(hidden)]
     fn pause_for_shortage(&self) -> bool {
         false
     }
@@ -230,12 +223,26 @@ pub type Outputs<O> = Vec<Result<O, GroupError>>;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
     /// The group's stored state is corrupt, or applying an entry failed unexpectedly. The replica rebuilds its state.
-    #[error("{prefix}{0}", prefix = crate::compat::withdrawal::prefix(.0))]
+    #[error("its state is damaged: {0}")]
     Damaged(String),
     /// A newer version of the program wrote the entry or the state. Skipping it would make the replicas diverge, so the
     /// replica waits at this point until its node is upgraded.
     #[error("a newer version wrote it, upgrade this node: {0}")]
     NewerVersion(String),
+    /// The state is intact, but the replica must not serve. The engine reports this in events and in a group's status.
+    /// A state machine never returns it.
+    #[error(transparent)]
+    Withdrawn(#[from] Withdrawal),
+}
+
+impl GroupError {
+    /// Returns the reason if this is a withdrawal.
+    pub fn withdrawal(&self) -> Option<Withdrawal> {
+        match self {
+            Self::Withdrawn(reason) => Some(*reason),
+            Self::Damaged(_) | Self::NewerVersion(_) => None,
+        }
+    }
 }
 
 /// Why a call about one group failed.

@@ -105,10 +105,7 @@ pub enum LogError {
     Damaged { group: GroupId, index: Index },
     /// The log has failed permanently ("is fenced"), because a failed sync may have dropped dirty pages. Repair the disk, and
     /// restart the node.
-    ///
-    /// A host also refuses requests with this variant after another [failure](crate::error::NodeFailure). The I/O error then wraps
-    /// that failure.
-    #[error("{reason}: {0}", reason = crate::compat::fence::reason(.0))]
+    #[error("the log is fenced after a failed write or sync: {0}")]
     Fenced(Arc<std::io::Error>),
     /// Reading failed.
     #[error("reading the log failed: {0}")]
@@ -144,7 +141,6 @@ pub trait Log: Send + Sync + 'static {
     ) -> Result<Vec<Block>, LogError>;
 
     /// The disk space of a group's entries from `first` to `last`, if the log knows it without reading them.
-    #[doc(hidden)]
     fn stored_bytes(&self, _group: GroupId, _first: Index, _last: Index) -> Option<u64> {
         None
     }
@@ -164,19 +160,16 @@ pub trait Log: Send + Sync + 'static {
     }
 
     /// Measures the disk's free space for [`Self::room`], because other files may have filled it since the log's last write. May block.
-    #[doc(hidden)]
     fn measure_room(&self) {}
 
     /// Whether a few small entries still fit into the reserved space of a full disk. The engine asks this only for the groups that hold
     /// the cluster's metadata.
-    #[doc(hidden)]
     fn has_reserve(&self) -> bool {
         false
     }
 
     /// Whether this group's entries may use the reserved space of a full disk. That is allowed if every quorum needs this replica.
     /// Without the reserve, such a group could not even commit the entries that free space.
-    #[doc(hidden)]
     fn has_reserve_for(&self, _group: GroupId) -> bool {
         false
     }
@@ -192,7 +185,6 @@ pub trait LogObserver: Send + Sync + 'static {
 
     /// Like [`Self::on_durable`], but called when the writer has no other work. The observer may then use the writer's thread to
     /// process the event itself, if that is brief, and may call [`Log::append`].
-    #[doc(hidden)]
     fn run_durable(&self, shard: u32, ticket: u64) {
         self.on_durable(shard, ticket);
     }
@@ -270,7 +262,6 @@ impl Unsent {
 }
 
 /// The maximum time between two frames from a peer that sends frequent pings. See [`Transport::pulses`].
-#[doc(hidden)]
 pub const PULSE_PERIOD: Duration = Duration::from_millis(200);
 
 /// The network between this node and its peers.
@@ -291,7 +282,6 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Like [`Self::send`], for a light load. The messages that `may_defer` accepts may wait a few milliseconds, and those of
     /// other groups may overtake them. The remaining messages may be written to the socket on the caller's thread.
-    #[doc(hidden)]
     fn send_deferring(
         &self,
         envelopes: Vec<Envelope>,
@@ -307,14 +297,12 @@ pub trait Transport: Send + Sync + 'static {
     /// only if an operator has told this node to join (`is_join_requested`).
     ///
     /// The call never blocks. False can also mean that the check is not finished, so the caller asks again later.
-    #[doc(hidden)]
     fn may_displace(&self, _address: &PeerAddress, _is_join_requested: bool) -> bool {
         true
     }
 
     /// Returns a liveness counter for each connected peer that sends a frame (messages or a ping) in every [`PULSE_PERIOD`]. The
     /// counter changes whenever bytes arrive, so an unchanged counter reveals a silent peer.
-    #[doc(hidden)]
     fn pulses(&self) -> BTreeMap<NodeId, u64> {
         BTreeMap::new()
     }
@@ -371,7 +359,6 @@ pub trait TransportObserver: Send + Sync + 'static {
 
     /// Like [`Self::on_messages`], but called without any lock held. The observer may then use the calling thread to process the
     /// messages itself, if that is brief, and may call the transport.
-    #[doc(hidden)]
     fn run_messages(&self, envelopes: Vec<Envelope>) {
         self.on_messages(envelopes);
     }

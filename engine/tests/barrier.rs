@@ -6,7 +6,7 @@ use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::incarnation::Identity;
-use multiraft_engine::raft::joining::Wish;
+use multiraft_engine::raft::joining::DesiredMembership;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{AppendResponse, Envelope, Message, VoteRequest};
 use multiraft_engine::raft::{Group, Limits};
@@ -163,17 +163,17 @@ fn a_witness_is_counted_from_its_barrier_on() {
         let mut membership = three_voters(0);
         let place = membership.members.get_mut(&id(1)).unwrap();
         place.role = role;
-        let wish = Wish::Join(place.clone());
+        let wish = DesiredMembership::Join(place.clone());
         let mut group = joining(membership);
         group.step(Input::Wish(Some(wish)));
         let sent = group.take_effects(&mut |_, _, _| Ok(Vec::new())).send;
         let Message::ReadIndex { request } = sent[0].message else {
             panic!("{sent:?}");
         };
-        assert!(!group.is_counted());
+        assert!(!group.may_count_as_member());
         let index = Some(Index(12));
         hear(&mut group, 3, Message::ReadIndexResponse { request, index });
-        assert_eq!(group.is_counted(), is_counted);
+        assert_eq!(group.may_count_as_member(), is_counted);
     }
 }
 

@@ -132,7 +132,7 @@ fn a_follower_with_a_full_disk_accepts_a_no_op_and_no_command() {
     ] {
         let mut group = replica([Voter; 3]);
         promote(&mut group, RoleName::Follower);
-        group.set_room(Room::Full);
+        group.set_log_space(Room::Full);
         let append = Message::AppendEntries {
             prev_index: Index(9),
             prev_term: Term(2),

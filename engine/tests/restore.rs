@@ -104,9 +104,9 @@ fn proposals_are_forwarded_in_messages_of_bounded_size() {
 fn a_term_that_no_election_has_led_to_is_not_carried_into_the_group() {
     let last = Term(u64::MAX - 1);
     let group = restored_in(last, Standing::Member, Index(2));
-    assert!(group.is_lost(), "it says nothing, and joins anew");
+    assert!(group.is_quarantined(), "it says nothing, and joins anew");
     assert_eq!(group.term(), Term::ZERO);
-    assert!(!restored(Standing::Member, Index(2)).is_lost());
+    assert!(!restored(Standing::Member, Index(2)).is_quarantined());
 }
 
 /// Found by simulation: seed 1388 of 20,000 ticks. See [`Group::restore`].

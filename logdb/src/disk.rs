@@ -50,7 +50,6 @@ pub trait Disk: Send + Sync + 'static {
         self.create(name, bytes)
     }
     /// Like [`Disk::create`], but may reserve the space without writing the zeros. The file still reads as zeros.
-    #[doc(hidden)]
     fn allocate(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.create(name, bytes)
     }
@@ -70,14 +69,12 @@ pub trait Disk: Send + Sync + 'static {
     /// Syncs the directory, which makes all earlier creations, renames and deletions durable.
     fn sync_dir(&self) -> io::Result<()>;
     /// Returns the counter of all syncs of this directory and its files. A durable write counts as one.
-    #[doc(hidden)]
     fn sync_counter(&self) -> Counter {
         Counter::default()
     }
     /// Returns the free space of the file system, in bytes.
     fn free_bytes(&self) -> io::Result<u64>;
     /// Returns the free space and the total size of the file system. The default does not know the size, and assumes a large one.
-    #[doc(hidden)]
     fn volume(&self) -> io::Result<Volume> {
         self.free_bytes().map(Volume::large)
     }
@@ -97,7 +94,6 @@ pub trait DiskFile: Send + Sync + 'static {
     fn len(&self) -> io::Result<u64>;
     /// Returns the length of the file's initial part that has been written. The rest is only [reserved](Disk::allocate). A wrong
     /// result can cost performance, but not correctness.
-    #[doc(hidden)]
     fn written_bytes(&self) -> u64 {
         self.len().unwrap_or(0)
     }

@@ -1,5 +1,7 @@
 //! A write-ahead log that all Raft groups of a node share. Many appends become durable with one write and one sync.
 //!
+//! This crate is internal, and promises no stable API.
+//!
 //! ```text
 //! shard 0 ─ append ─▶ ┌ pending batch ┐ writer: one write, one sync   ┌ 0…07.seg ┐ oldest
 //! shard 1 ─ append ─▶ │ items, blocks │ ─────────────────────────────▶ │ 0…08.seg │

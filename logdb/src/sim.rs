@@ -184,7 +184,6 @@ impl SimDisk {
     }
 
     /// Blocks writes, syncs and queries of the free space until the result is dropped.
-    #[doc(hidden)]
     pub fn hang(&self) -> impl Sized {
         self.state.lock()
     }

@@ -169,7 +169,6 @@ impl SnapshotDir {
 
     /// Opens a directory that shares its volume with the state machine's own data files, which this method's name calls the *store*.
     /// `account` tracks the free space for both, and `state_bytes` returns the size of a group's state.
-    #[doc(hidden)]
     pub fn open_beside_store(
         dir: &Path,
         incarnation: u64,
@@ -212,7 +211,6 @@ impl SnapshotDir {
     }
 
     /// Returns the directory's [`Disk::sync_counter`].
-    #[doc(hidden)]
     pub fn sync_counter(&self) -> Counter {
         self.files.disk.sync_counter()
     }

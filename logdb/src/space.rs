@@ -29,7 +29,6 @@ pub struct LogSpace {
 
 impl LogDb {
     /// Returns the tracker of the free space on the log's volume. A state machine on the same volume shares it.
-    #[doc(hidden)]
     pub fn account(&self) -> &Arc<Account> {
         &self.shared.reserve.account
     }

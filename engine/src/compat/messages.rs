@@ -304,7 +304,6 @@ impl Message {
     ///
     /// The sender might never repeat the message. A transport that drops it must therefore close the connection, so that the receiver
     /// notices the loss.
-    #[doc(hidden)]
     pub fn is_wake_up_call(&self) -> bool {
         matches!(self, Self::AmIMember)
     }

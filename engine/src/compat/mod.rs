@@ -16,10 +16,6 @@
 //! | [`names`] | Functions that were renamed internally | Public wrappers with the released names |
 //! | [`raft_paths`] | The modules of [`crate::raft::extensions`] | Re-exports directly below [`crate::raft`] |
 
-pub(crate) mod fence;
 pub(crate) mod history;
 pub(crate) mod messages;
-pub(crate) mod names;
 pub(crate) mod notes;
-pub(crate) mod raft_paths;
-pub(crate) mod withdrawal;

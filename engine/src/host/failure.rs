@@ -15,7 +15,6 @@ use tokio::sync::watch;
 
 use super::threads::Thread;
 use super::{Host, Inner};
-use crate::compat::fence::to_log_error;
 use crate::error::NodeFailure;
 use crate::shard::ShardInput;
 use crate::state_machine::StateMachine;
@@ -49,9 +48,9 @@ impl<E> FailureState<E> {
         self.machine_error.lock().take()
     }
 
-    /// Returns the error with which the node refuses requests, if it has failed.
-    pub fn fence(&self) -> Option<LogError> {
-        self.first.borrow().clone().map(to_log_error)
+    /// Returns the node's failure, if it has failed.
+    pub fn fence(&self) -> Option<NodeFailure> {
+        self.first.borrow().clone()
     }
 }
 
@@ -115,15 +114,14 @@ impl<M: StateMachine> Inner<M> {
         self.metrics.fenced.set(1);
         self.failure.first.send_if_modified(|first| {
             let is_first = first.is_none();
-            let error = to_log_error(first.get_or_insert(failure).clone());
-            self.broadcast(|| ShardInput::Fence(error.clone()));
+            let first = first.get_or_insert(failure);
+            self.broadcast(|| ShardInput::Fence(first.clone()));
             is_first
         });
     }
 }
 
 /// Returns the message of a panic.
-#[doc(hidden)]
 pub fn panic_message(payload: &(dyn Any + Send)) -> &str {
     let formatted = payload.downcast_ref::<String>().map(String::as_str);
     let literal = || payload.downcast_ref().copied();

@@ -16,7 +16,7 @@ use super::retries::deadline_after;
 use super::threads::Thread;
 use super::{Host, Inner, Proposal, Read, Reply};
 use crate::error::{BootstrapError, JoinError, LeaveError, RecoverError};
-use crate::raft::extensions::recovery::RecoveryBasis;
+use crate::raft::extensions::recovery::Seen;
 use crate::raft::membership::Membership;
 use crate::shard::ShardInput;
 use crate::state_machine::{StateError, StateMachine};
@@ -210,7 +210,7 @@ impl<M: StateMachine> Host<M> {
         &self,
         group: GroupId,
         survivors: BTreeSet<NodeId>,
-        seen: RecoveryBasis,
+        seen: Seen,
     ) -> Result<(), RecoverError> {
         let input = |reply| ShardInput::Recover(group, survivors, seen, reply);
         let response = self.inner.call_shard(group, input).await;

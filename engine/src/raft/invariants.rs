@@ -5,7 +5,6 @@ use super::{Group, Role};
 
 impl Group {
     /// Returns the first invariant that does not hold.
-    #[doc(hidden)]
     pub fn check_invariants(&self) -> Result<(), &'static str> {
         let (log, term) = (&self.log, self.hard_state.term);
         let leads = matches!(self.role, Role::Leader(_));

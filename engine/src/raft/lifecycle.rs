@@ -236,7 +236,7 @@ impl Group {
     }
 
     /// Whether the replica is quarantined: it may have lost a vote or an acknowledged entry.
-    pub(crate) fn is_quarantined(&self) -> bool {
+    pub fn is_quarantined(&self) -> bool {
         self.lifecycle.quarantine().is_some()
     }
 
@@ -253,7 +253,7 @@ impl Group {
     /// 1. The group adds the witness, and needs it for a quorum from then on.
     /// 2. The node deletes the witness, and creates a new one, which needs a new barrier.
     /// 3. Only a quorum can confirm that barrier, but no quorum exists without the witness.
-    pub(crate) fn may_count_as_member(&self) -> bool {
+    pub fn may_count_as_member(&self) -> bool {
         let has_heard_from_leader = self.lifecycle.leader_reported_index().is_some();
         let is_witness_with_barrier = self.barrier_to_store().is_some();
         has_heard_from_leader || (is_witness_with_barrier && !self.is_quarantined())

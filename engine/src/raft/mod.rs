@@ -40,16 +40,13 @@
 //! - A **quarantined** replica may have lost votes or entries on its disk. It takes no part in Raft until it has rejoined.
 //! - Each group has a **preferred leader**, which its id selects. This spreads the leaders of many groups over the nodes.
 
-#[cfg_attr(doc, doc(hidden))]
 pub mod candidate;
 pub mod conf_change;
 pub mod effects;
 pub(crate) mod extensions;
-#[cfg_attr(doc, doc(hidden))]
 pub mod follower;
 mod group;
 mod invariants;
-#[cfg_attr(doc, doc(hidden))]
 pub mod leader;
 pub(crate) mod lifecycle;
 pub mod limits;
@@ -58,13 +55,10 @@ pub mod membership;
 pub mod message;
 mod persistence;
 pub mod progress;
-#[cfg_attr(doc, doc(hidden))]
 pub mod proposals;
-#[cfg_attr(doc, doc(hidden))]
 pub mod quorum;
 pub mod read_index;
 mod reconfiguration;
-#[cfg_attr(doc, doc(hidden))]
 pub mod replicate;
 pub(crate) mod rpc;
 #[cfg(feature = "scenarios")]
@@ -78,8 +72,8 @@ use std::sync::Arc;
 
 use rand::rngs::SmallRng;
 
+pub use self::extensions::{formats, incarnation, joining, recovery};
 pub use self::limits::{CommitNotice, Joins, Limits, OnRemoval};
-pub use crate::compat::raft_paths::*;
 
 use self::candidate::Candidate;
 use self::effects::{Effects, Input, Source};

@@ -64,52 +64,44 @@ impl Group {
 
     /// Makes the replica assume that a newly added voter can vote at once with an empty log, as in the Raft paper. In production, such
     /// a voter must first learn the group's commit index.
-    #[doc(hidden)]
     pub fn expect_blank_voters(&mut self) {
         self.has_blank_voters = true;
     }
 
     /// Returns the ticks since the election timer was last reset.
-    #[doc(hidden)]
     pub fn election_timer(&self) -> u32 {
         self.election.elapsed
     }
 
     /// Whether the replica refuses to vote and to campaign, because a leader's lease may rely on it.
-    #[doc(hidden)]
     pub fn keeps_lease_promise(&self) -> bool {
         self.has_lease_promise()
     }
 
     /// Returns the term and vote that the node keeps after it deletes the replica.
-    #[doc(hidden)]
     pub fn state_to_keep(&self) -> HardState {
         self.retained_hard_state()
     }
 
     /// Returns the index of a configuration that lists this node with another data directory, if a peer has reported one. That happens
     /// after the node's disk was wiped. The replica is then *uncounted*: the group does not count it as a member.
-    #[doc(hidden)]
     pub fn reported_uncounted_index(&self) -> Option<Index> {
         self.report_of_other_incarnation()
             .map(|reported| reported.index)
     }
 
     /// Whether the replica has found a peer whose log has diverged from its own, as after a second bootstrap of the group.
-    #[doc(hidden)]
     pub fn has_rivals(&self) -> bool {
         !self.rivals().is_empty()
     }
 
     /// Returns the random number that the group's first leader drew. Two groups that were bootstrapped separately under the same id
     /// differ in this number.
-    #[doc(hidden)]
     pub fn founding(&self) -> Option<u32> {
         self.history.lineage.founding
     }
 
     /// Returns the peers' reports that this replica was removed, as `(index of the newest reported configuration, number of peers)`.
-    #[doc(hidden)]
     pub fn reported_removal(&self) -> Option<(Index, usize)> {
         let removal_notices = self
             .lifecycle
@@ -122,14 +114,12 @@ impl Group {
     }
 
     /// Whether the replica has been stopped so that its data can be exported to a file. Its whole log then counts as committed.
-    #[doc(hidden)]
     pub fn is_set_aside(&self) -> bool {
         self.is_stopped()
     }
 
     /// Injects the bug of Figure 8 in the Raft paper, so that a test can check that it is detected. The leader commits an entry of an
     /// earlier term only because a quorum holds it.
-    #[doc(hidden)]
     pub fn commit_by_counting(&mut self) {
         let Role::Leader(leader) = &self.role else {
             return;

@@ -19,18 +19,18 @@ use super::status::{GroupStatus, GroupSummary};
 use crate::apply::{ApplyState, Halted};
 use crate::block::Block;
 use crate::error::{
-    BootstrapError, ChangeMembershipError, JoinError, LeaveError, ProposeError, ReadError,
-    RecoverError,
+    BootstrapError, ChangeMembershipError, JoinError, LeaveError, NodeFailure, ProposeError,
+    ReadError, RecoverError,
 };
 use crate::events::GroupEvent;
 use crate::raft::conf_change::ConfChange;
 use crate::raft::effects::Snapshot;
-use crate::raft::extensions::recovery::RecoveryBasis;
+use crate::raft::extensions::recovery::Seen;
 use crate::raft::membership::Membership;
 use crate::raft::message::Envelope;
 use crate::snapshot::{SnapshotDone, SnapshotSending, SnapshotTask, Travelling};
 use crate::state_machine::GroupError;
-use crate::traits::{LogError, PeerAddress, Unsent, WriteBatch};
+use crate::traits::{PeerAddress, Unsent, WriteBatch};
 use crate::types::{GroupId, Index, Moment, NodeId, Term};
 
 /// The callback for the result of a bootstrap or an import.
@@ -88,9 +88,9 @@ pub enum ShardInput<P, R> {
     Leave(GroupId, LeaveReply),
     /// Cancels this node's pending requests to join or leave the group.
     GiveUp(GroupId),
-    /// Forces a group that has lost its quorum to continue with only these members. [`RecoveryBasis`] is the replica's state when
+    /// Forces a group that has lost its quorum to continue with only these members. [`Seen`] is the replica's state when
     /// the operator inspected it. The request is refused if that state has changed since.
-    Recover(GroupId, BTreeSet<NodeId>, RecoveryBasis, RecoverReply),
+    Recover(GroupId, BTreeSet<NodeId>, Seen, RecoverReply),
     /// Transfers a group's leadership to this voter.
     TransferLeadership(GroupId, NodeId),
     /// Stops this node from asking for leaderships as a preferred leader, until [`ShardInput::LeadAgain`]. A node that gives its
@@ -126,7 +126,7 @@ pub enum ShardInput<P, R> {
     /// Requests a summary of each group. The list names the peers that are reachable.
     Survey(Vec<NodeId>, Box<dyn FnOnce(Vec<GroupSummary>) + Send>),
     /// The log or the state machine has failed. The shard stops serving permanently.
-    Fence(LogError),
+    Fence(NodeFailure),
 }
 
 impl<P, R> ShardInput<P, R> {

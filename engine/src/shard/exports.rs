@@ -223,7 +223,6 @@ impl<P, R> Shard<P, R> {
 
     /// Reports that the export of `group` is written. The replica then follows its group again (case 3), or is deleted (cases 1
     /// and 2). The call has no effect on a replica that does not wait for an export.
-    #[doc(hidden)]
     pub fn discard_exported(&mut self, group: GroupId) {
         self.with_replica(group, |replica, turn| {
             if replica.raft.needs_export() {

@@ -10,10 +10,10 @@ use super::effects::AdminResponse;
 use super::replica::Replica;
 use super::{ApplyTask, Shard, ShardInput};
 use crate::apply::Halted;
-use crate::error::BootstrapError;
+use crate::error::{BootstrapError, NodeFailure};
 use crate::events::SnapshotEvent;
 use crate::raft::effects::Input;
-use crate::traits::{LogError, Unsent};
+use crate::traits::Unsent;
 use crate::types::{GroupId, NodeId};
 
 impl<P, R> Shard<P, R> {
@@ -141,7 +141,7 @@ impl<P, R> Shard<P, R> {
 
     /// *Fences* the shard: stops it permanently, because the log or the whole state machine has failed. All waiting and later requests
     /// fail. `turn.fatal_error` keeps the cause.
-    fn on_fence(&mut self, error: LogError) {
+    fn on_fence(&mut self, error: NodeFailure) {
         let Self { groups, turn, .. } = self;
         for (_, replica) in groups.iter_mut() {
             replica.on_fatal_error(turn, &error);

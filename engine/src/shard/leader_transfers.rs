@@ -183,7 +183,6 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Makes the shards of one node share their leadership counts. The shards must be empty.
-    #[doc(hidden)]
     pub fn share_leader_balance(shards: &mut [Self]) {
         let leader_balance = Arc::<Mutex<LeaderBalance>>::default();
         for shard in shards {
@@ -229,7 +228,6 @@ impl<P, R> Shard<P, R> {
 
     /// Forgets the node's probations, as a long time without faults would.
     #[cfg(feature = "scenarios")]
-    #[doc(hidden)]
     pub fn forget_probations(&mut self) {
         self.turn.leader_balance.lock().probation = super::probation::Probation::default();
     }

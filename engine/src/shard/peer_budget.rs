@@ -28,7 +28,6 @@ const SNAPSHOT_OVERHEAD_BYTES: u64 = 1 << 20;
 const SECOND_SNAPSHOT_COST_FACTOR: u64 = 4;
 
 /// The entries of one group that would be compacted if no peer needed them.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Backlog {
     pub entries: u64,
@@ -54,7 +53,6 @@ impl Backlog {
 }
 
 /// The resources that a node spends on lagging peers: backlogs, disk space, and snapshot files.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct PeerBudget {
     /// Each shard's backlogs, as it last reported them.

@@ -43,7 +43,6 @@ impl SilenceDetector {
 impl<P, R> Shard<P, R> {
     /// Updates the silent peers from each peer's count of reads ([`crate::traits::Transport::pulses`]). Call it once
     /// before each tick.
-    #[doc(hidden)]
     pub fn on_pulses(&mut self, pulses: &BTreeMap<NodeId, u64>) {
         // `turn` holds the state that all replicas of this shard (event loop) share.
         let turn = &mut self.turn;

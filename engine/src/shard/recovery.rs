@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use super::{AdminResponse, RecoverReply, Shard};
 use crate::error::RecoverError;
 use crate::raft::effects::Input;
-use crate::raft::extensions::recovery::RecoveryBasis;
+use crate::raft::extensions::recovery::Seen;
 use crate::types::{GroupId, NodeId};
 
 impl<P, R> Shard<P, R> {
@@ -20,7 +20,7 @@ impl<P, R> Shard<P, R> {
         &mut self,
         group: GroupId,
         survivors: BTreeSet<NodeId>,
-        basis: RecoveryBasis,
+        basis: Seen,
         reply: RecoverReply,
     ) {
         let checked = match (&self.turn.fatal_error, self.groups.get(&group)) {

@@ -53,43 +53,11 @@ enum Remedy {
     Wait,
 }
 
-/// The reason for which a replica has stopped serving.
-#[derive(Debug, Clone)]
-pub(super) enum Failure {
-    /// Its state or its log is unusable.
-    State(GroupError),
-    /// A *withdrawal*: the replica's data is intact, but the replica must not serve, for example because it has to rejoin its group.
-    /// Other modules pass this reason to `stop_serving`. A withdrawal starts no repair.
-    Withdrawn(Withdrawal),
-}
-
-impl From<GroupError> for Failure {
-    fn from(error: GroupError) -> Self {
-        Self::State(error)
-    }
-}
-
-impl From<Withdrawal> for Failure {
-    fn from(reason: Withdrawal) -> Self {
-        Self::Withdrawn(reason)
-    }
-}
-
-impl Failure {
-    /// Converts the failure to the public error type, which events and status reports use.
-    pub(super) fn to_error(&self) -> GroupError {
-        match self {
-            Self::State(error) => error.clone(),
-            Self::Withdrawn(reason) => reason.error(),
-        }
-    }
-}
-
 /// A replica's current failure, and the progress of its repair.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// The reason why the replica does not serve. It is cleared when the state is repaired.
-    current: Option<Failure>,
+    current: Option<GroupError>,
     /// The index of the entry at which the state machine last failed, and the remedy that was chosen. The value is kept after the
     /// repair, so that another failure at that entry leads to the next remedy.
     last_attempt: Option<(Index, Remedy)>,
@@ -117,8 +85,8 @@ impl Failures {
     /// Chooses and records the remedy for a failure at `index`.
     fn advance_to_next_remedy(&mut self, index: Index, error: &GroupError) -> Remedy {
         let remedy = match (error, self.last_attempt) {
-            // The data needs a newer release of this program, so no snapshot can help.
-            (GroupError::NewerVersion(_), _) => Remedy::Wait,
+            // The data is not damaged, so no snapshot can help.
+            (GroupError::NewerVersion(_) | GroupError::Withdrawn(_), _) => Remedy::Wait,
             // The state machine has not got past the previous failure, so the remedy that was tried has not helped.
             (GroupError::Damaged(_), Some((failed_index, tried))) if index <= failed_index => {
                 match tried {
@@ -139,17 +107,14 @@ impl Failures {
 
 impl<P, R> Replica<P, R> {
     /// Returns the failure that keeps this replica from serving, if any.
-    pub(super) fn failure(&self) -> Option<&Failure> {
+    pub(super) fn failure(&self) -> Option<&GroupError> {
         // `transitions` is allocated only during a repair, a change of members or a move.
         self.transitions.as_ref()?.failures.current.as_ref()
     }
 
     /// Returns the reason why the replica does not serve, if its data is intact.
     pub(super) fn withdrawal(&self) -> Option<Withdrawal> {
-        match self.failure()? {
-            Failure::Withdrawn(reason) => Some(*reason),
-            Failure::State(_) => None,
-        }
+        self.failure()?.withdrawal()
     }
 
     /// Returns the newest local snapshot from which the log can be replayed. If there is none and the log has never been
@@ -334,15 +299,14 @@ impl<P, R> Replica<P, R> {
         }
     }
 
-    /// Fails the waiting reads and refuses new requests, so that clients try another node.
-    pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, failure: impl Into<Failure>) {
-        let (group, failure) = (self.group, failure.into());
+    /// Fails the waiting reads and refuses new requests, so that clients try another node. This call starts no repair.
+    pub(super) fn stop_serving(&mut self, turn: &mut Turn<P, R>, error: impl Into<GroupError>) {
+        let (group, error) = (self.group, error.into());
         let reads = self.take_waiting_reads();
         let refused = reads.map(|reader| (reader, Err(ReadError::Stateless(group))));
         turn.out.reads.extend(refused);
         self.is_ready = false;
-        let error = failure.to_error();
-        self.transitions().failures.current = Some(failure);
+        self.transitions().failures.current = Some(error.clone());
         turn.emit(GroupEvent::Halted { group, error }); // this event reports a withdrawal too
     }
 

@@ -38,7 +38,7 @@ pub(super) use self::orphans::OrphanSnapshots;
 use super::joining::Rejoin;
 use super::replica::Replica;
 use super::{AdminResponse, LeaveReply, Shard};
-use crate::error::LeaveError;
+use crate::error::{LeaveError, NodeFailure};
 use crate::raft::lifecycle::Phase;
 use crate::raft::membership::Membership;
 use crate::types::{GroupId, HardState, Index, Term};
@@ -137,7 +137,7 @@ impl<P, R> Shard<P, R> {
 
     /// Fails the callers that wait for a deletion or a rejoin, because a log failure has *fenced* (permanently stopped) the shard.
     /// The responses go to `turn.out`, the shard's output.
-    pub(super) fn fail_removals(&mut self, error: &crate::traits::LogError) {
+    pub(super) fn fail_removals(&mut self, error: &NodeFailure) {
         for removing in self.removing.values_mut() {
             let leave_callers = removing.leave_callers.drain(..);
             let fenced = || Err(LeaveError::Fenced(error.clone()));

@@ -132,7 +132,6 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Makes these groups refuse new entries, as if the disk were full. The set replaces the previous one.
-    #[doc(hidden)]
     pub fn decline_entries(&mut self, groups: Arc<BTreeSet<GroupId>>) {
         self.turn.groups_treated_as_full = groups;
     }

@@ -9,10 +9,9 @@
 use std::collections::BTreeSet;
 
 use super::Shard;
-use super::refill::Failure;
 use super::replica::Replica;
 use crate::raft::RoleName;
-use crate::raft::extensions::recovery::RecoveryBasis;
+use crate::raft::extensions::recovery::Seen;
 use crate::raft::membership::{MemberRole, Membership};
 use crate::raft::progress::ProgressState;
 use crate::state_machine::GroupError;
@@ -52,7 +51,7 @@ pub struct GroupStatus {
     pub failure: Option<GroupError>,
     /// The replica's position as the operator sees it: the index of its membership, and the index and term of its last entry.
     /// A request to recover the group from a loss of quorum must quote this value, and is refused if the position has changed since.
-    pub seen: RecoveryBasis,
+    pub seen: Seen,
     /// The progress of the other members. Empty unless this replica leads.
     pub followers: Vec<FollowerStatus>,
 }
@@ -108,7 +107,7 @@ impl<P, R> Replica<P, R> {
         let missing_state_error =
             || GroupError::Damaged("the state is missing, and no leader sends it".to_owned());
         self.failure()
-            .map(Failure::to_error)
+            .cloned()
             .or_else(|| (needs_repair && lacks_remote_leader).then(missing_state_error))
     }
 }

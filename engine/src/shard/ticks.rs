@@ -259,7 +259,6 @@ impl<P, R> Replica<P, R> {
 impl<P, R> Shard<P, R> {
     /// Records that a peer has connected. The replicas are notified two ticks from now, which is at least one full tick period. The delay
     /// lets them first handle a `PeerDown` input for the peer's previous connection, which may still be queued.
-    #[doc(hidden)]
     pub fn on_peer_up(&mut self, node: NodeId) {
         self.turn
             .tick_scheduler

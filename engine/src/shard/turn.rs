@@ -25,13 +25,14 @@ use super::rejoining::RejoinPolicy;
 use super::supervision::Supervision;
 use super::ticks::TickScheduler;
 use crate::config::Config;
+use crate::error::NodeFailure;
 use crate::events::{GroupEvent, SnapshotEvent};
 use crate::raft::Limits;
 use crate::raft::effects::Effects;
 use crate::raft::log::ApplyRule;
 use crate::raft::membership::{Membership, SharedMemberships};
 use crate::snapshot::Travelling;
-use crate::traits::{Log, LogError, PeerAddress, Room};
+use crate::traits::{Log, PeerAddress, Room};
 use crate::types::{GroupId, Index, Moment, NodeId};
 
 /// The state that all replicas of a shard share. `P` and `R` are the handles of clients that wait for a proposal and for a read.
@@ -62,7 +63,7 @@ pub(super) struct Turn<P, R> {
     /// group, so that this group does not crowd out the others.
     pub log_sharing: LogSharing,
     /// The error that has permanently stopped the shard. The shard then acknowledges and serves nothing.
-    pub fatal_error: Option<LogError>,
+    pub fatal_error: Option<NodeFailure>,
     /// The number that identifies the next proposal, read or membership change. It starts at a random value, so that a response to a
     /// request from before a restart is not mistaken for a response to a new one.
     pub next_request: u64,

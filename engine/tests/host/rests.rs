@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use multiraft_engine::error::NodeFailure;
 use multiraft_engine::host::Host;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::message::{Envelope, Message};
@@ -49,7 +50,9 @@ fn a_follower_whose_log_fails_wakes_its_leader() {
             nodes[0].inbox.push(ShardInput::Propose(GROUP, COMMAND, 0));
             talk(&mut nodes);
         }
-        nodes[1].inbox.push(ShardInput::Fence(failed()));
+        nodes[1]
+            .inbox
+            .push(ShardInput::Fence(NodeFailure::Log(failed())));
         talk(&mut nodes);
         pass(&mut nodes, 30);
         let status = nodes[0].status();

@@ -1,7 +1,7 @@
 //! Groups that go from one shard of a node to another, and leaders that go back to where they belong.
 
 use bytes::Bytes;
-use multiraft_engine::apply::Place;
+use multiraft_engine::apply::ApplyState;
 use multiraft_engine::config::Config;
 use multiraft_engine::raft::RoleName;
 use multiraft_engine::raft::message::{Envelope, Message};
@@ -129,7 +129,7 @@ fn a_group_that_moves_between_two_reads_goes_on() {
     follower.deliver_to(leader);
     leader
         .inbox
-        .push(ShardInput::Detached(group, Place::default()));
+        .push(ShardInput::Detached(group, ApplyState::default()));
     leader.settle();
     let adopt = leader.for_shards.pop().expect("it has moved");
     let before = leader.applied[&group];
@@ -245,7 +245,7 @@ fn a_group_that_moves_leaves_no_answer_behind() {
     let held = follower.shard.turn(vec![
         ShardInput::Bootstrap(GroupId(100), voters([1, 2]), Box::new(drop)),
         ShardInput::Messages(append),
-        ShardInput::Detached(group, Place::default()),
+        ShardInput::Detached(group, ApplyState::default()),
     ]);
     assert!(held.for_shards.is_empty());
     let durable = ShardInput::Durable(held.write.unwrap().ticket);

@@ -145,10 +145,10 @@ impl Judge {
                 && old.role != new.role
                 && self.setup.has(Flag::SlowReads)
             {
-                let is_unread = raft.log().has_unknown_kinds() && self.takes_vote(new);
+                let is_unread = raft.log().has_unscanned_entries() && self.takes_vote(new);
                 self.tally.count_if(is_unread, Situation::UnreadChange);
             }
-            if raft.wished_place().is_none() {
+            if raft.requested_member().is_none() {
                 self.count_logged_return(node, old, new);
             }
             self.count_news(old, new);
@@ -222,8 +222,10 @@ impl Judge {
         }
         for read in &effects.reads {
             if let Ok(index) = read.index {
-                self.tally
-                    .count_if(raft.log().has_pending_snapshot(), Situation::StateMissing);
+                self.tally.count_if(
+                    raft.log().needs_or_restores_snapshot(),
+                    Situation::StateMissing,
+                );
                 self.check_read_served(node, read.request, index, is_batched, now)?;
             }
         }
@@ -251,10 +253,10 @@ impl Judge {
         }
         let Record { memory, disk, .. } = self.records[node];
         if self.has_changed && memory.standing == Standing::Member {
-            self.count_waiting_change(memory, raft.log().has_unknown_kinds());
+            self.count_waiting_change(memory, raft.log().has_unscanned_entries());
         }
         let has_rivals = raft.has_rivals() && !self.has_recovery();
-        if has_rivals || (raft.is_lost() && disk.standing != Standing::Lost) {
+        if has_rivals || (raft.is_quarantined() && disk.standing != Standing::Lost) {
             return Rule::OneHistory.broken(format!("n{node} reports a conflict or a rollback"));
         }
         if process.writes == 0 {

@@ -11,7 +11,7 @@ use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::raft::effects::Snapshot;
 use multiraft_engine::shard::{Shard, ShardInput, TurnEffects};
 use multiraft_engine::snapshot::{SnapshotSending, SnapshotStore};
-use multiraft_engine::start::{forget_left, load};
+use multiraft_engine::start::{finish_deletion, load};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{Log, LogError};
 use multiraft_engine::types::{GroupId, Moment};
@@ -68,7 +68,7 @@ impl<M: StateMachine, P, R> Process<M, P, R> {
             let description = Description::decode(&stored.meta)?;
             if description.standing == Standing::Left {
                 // The node has left this group. A crash may have interrupted the deletion of its state.
-                forget_left(stored.group, &*machine, &*store)?;
+                finish_deletion(stored.group, &*machine, &*store)?;
                 shard.restore_left(&stored, description.membership);
                 left.insert(stored.group);
             } else {

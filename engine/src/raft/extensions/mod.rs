@@ -22,16 +22,16 @@
 
 pub(super) mod barrier;
 pub(super) mod conflict;
-pub(crate) mod formats;
+pub mod formats;
 pub(super) mod history;
-pub(crate) mod incarnation;
-pub(crate) mod joining;
+pub mod incarnation;
+pub mod joining;
 pub(crate) mod lineage;
 pub(super) mod placement;
 pub(super) mod prefetch;
 pub(super) mod quarantine;
 pub(super) mod quiescence;
-pub(crate) mod recovery;
+pub mod recovery;
 pub(super) mod refill;
 pub(super) mod removal;
 pub(super) mod spare_follower;

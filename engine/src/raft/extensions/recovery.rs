@@ -32,7 +32,7 @@ mod survivor;
 
 use std::collections::BTreeSet;
 
-pub use self::preconditions::{RecoveryBasis, RecoveryRefusal};
+pub use self::preconditions::{RecoveryRefusal, Seen};
 
 use crate::raft::{Group, Role};
 use crate::types::{NodeId, Term};

@@ -16,7 +16,7 @@ impl Group {
     }
 
     /// Sets whether the node's log has free space for new entries.
-    pub(crate) fn set_log_space(&mut self, log_space: Room) {
+    pub fn set_log_space(&mut self, log_space: Room) {
         self.driver.log_space = log_space;
     }
 

@@ -57,7 +57,7 @@ impl RaftLog {
     }
 
     /// Whether the replica needs a snapshot, or has received one that the state machine has not restored yet.
-    pub(crate) fn needs_or_restores_snapshot(&self) -> bool {
+    pub fn needs_or_restores_snapshot(&self) -> bool {
         self.restoring_snapshot.is_some() || self.needs_snapshot()
     }
 

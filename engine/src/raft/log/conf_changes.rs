@@ -29,7 +29,7 @@ impl RaftLog {
     }
 
     /// Whether any unapplied entries from before the restart still have to be scanned for configuration changes.
-    pub(crate) fn has_unscanned_entries(&self) -> bool {
+    pub fn has_unscanned_entries(&self) -> bool {
         self.has_unscanned_in(self.applied, self.last)
     }
 

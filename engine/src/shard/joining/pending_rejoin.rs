@@ -14,12 +14,11 @@
 //! - A **rejoin after quarantine** follows damage to the log. The old replica is **quarantined**: it may have lost a vote or an
 //!   acknowledged entry. It asks to join again with its former role and address.
 
-use crate::error::{JoinError, LeaveError};
+use crate::error::{JoinError, LeaveError, NodeFailure};
 use crate::raft::extensions::joining::DesiredMembership;
 use crate::raft::membership::{Member, Membership};
 use crate::shard::replica::Replica;
 use crate::shard::{AdminResponse, JoinReply, LeaveReply, Shard};
-use crate::traits::LogError;
 use crate::types::GroupId;
 
 /// A pending rejoin of either kind. It starts when the old replica has been deleted.
@@ -55,7 +54,7 @@ impl Rejoin {
     /// that runs the group).
     pub(in crate::shard) fn into_failures(
         self,
-        error: &LogError,
+        error: &NodeFailure,
     ) -> impl Iterator<Item = AdminResponse> {
         let join = |(_, reply)| AdminResponse::Join(reply, Err(JoinError::Fenced(error.clone())));
         let leave = |reply| AdminResponse::Leave(reply, Err(LeaveError::Fenced(error.clone())));

@@ -28,7 +28,6 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Stops a replica as an outcast. The caller then exports its data to a file, and calls [`Self::discard`].
-    #[doc(hidden)]
     pub fn stop_replica_for_export(&mut self, group: GroupId) {
         self.with_replica(group, Replica::stop_as_outcast);
     }

@@ -5,12 +5,11 @@
 //! The replica's `transitions` hold its unfinished operations, such as membership changes, joins and leaves.
 
 use super::Replica;
-use crate::error::{JoinError, LeaveError, ProposeError, ReadError};
+use crate::error::{JoinError, LeaveError, NodeFailure, ProposeError, ReadError};
 use crate::events::GroupEvent;
 use crate::shard::AdminResponse;
 use crate::shard::membership::{AppendedChange, ProposedChange};
 use crate::shard::turn::Turn;
-use crate::traits::LogError;
 
 impl<P, R> Replica<P, R> {
     /// Fails all waiting proposals, reads and membership changes. The reads get `error`, and the proposals get an unknown outcome.
@@ -41,7 +40,7 @@ impl<P, R> Replica<P, R> {
 
     /// Stops the replica permanently after the node's log has failed. Fails all waiting requests, and notifies the peers.
     /// The `Fenced` errors report that this node has stopped serving.
-    pub(in crate::shard) fn on_fatal_error(&mut self, turn: &mut Turn<P, R>, error: &LogError) {
+    pub(in crate::shard) fn on_fatal_error(&mut self, turn: &mut Turn<P, R>, error: &NodeFailure) {
         self.fail_requests(turn, &ReadError::Fenced(error.clone()));
         let (out, transitions) = (&mut turn.out, self.transitions());
         let fenced = || error.clone();

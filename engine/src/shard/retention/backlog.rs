@@ -122,7 +122,6 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Shares one budget with the node's other shards.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_peer_budget(mut self, budget: Arc<PeerBudget>) -> Self {
         self.turn.peer_budget = budget;

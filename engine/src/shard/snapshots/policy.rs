@@ -161,7 +161,6 @@ impl<P, R> Replica<P, R> {
 
 impl<P, R> Shard<P, R> {
     /// Sets the estimate of a group's snapshot size. A log's compaction thresholds grow with that size.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_snapshot_bytes(
         mut self,

@@ -265,7 +265,7 @@ impl Engine {
             GroupEvent::Halted { group, error } => {
                 // A replica without client data reports a conflict as `Uncounted`, and gives way.
                 let is_conflict = matches!(
-                    Withdrawal::of(&error),
+                    error.withdrawal(),
                     Some(Withdrawal::Conflict | Withdrawal::Uncounted)
                 );
                 let is_due = self.halted.contains(&group)

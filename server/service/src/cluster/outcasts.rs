@@ -55,7 +55,7 @@ impl Agent {
         let (machine, dir) = (Arc::clone(host.machine()), self.export_dir());
         // Only an outcast's export expires, and only if its log has not diverged from a peer's (`Withdrawal::Conflict`).
         let expires = host.supervision().is_outcast(group)
-            && status.failure != Some(Withdrawal::Conflict.error());
+            && status.failure != Some(Withdrawal::Conflict.into());
         let (suffix, until) = if expires {
             (".db", "for a day")
         } else {

@@ -412,7 +412,7 @@ impl EventSink for EventHub {
                 }
                 GroupEvent::Halted { group, error } => {
                     // Some errors, such as a log that conflicts with the peers' logs, mean that the replica has withdrawn.
-                    if let Some(withdrawal) = Withdrawal::of(&error) {
+                    if let Some(withdrawal) = error.withdrawal() {
                         node_state.withdrawn.insert(group, withdrawal);
                     }
                     // A halted replica cannot apply further entries, so new watchers must not see it as ready.

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use multiraft_engine::raft::membership::Membership;
-use multiraft_engine::state_machine::Withdrawal;
+use multiraft_engine::state_machine::{GroupError, Withdrawal};
 use multiraft_engine::types::{GroupId, Index};
 use multiraft_kv::backup::{self, BEGINNING, Bump};
 use multiraft_proto::admin::import_request::Part;
@@ -87,7 +87,7 @@ impl Operations {
         let status = self.group(group).await?;
         // A withdrawn replica has stopped, but has kept its state. It may hold the last copy of some writes, so it can still be
         // exported. The exception is `Uncounted`, which means that the replica's data directory was wiped or replaced.
-        let withdrawal = status.failure.as_ref().and_then(Withdrawal::of);
+        let withdrawal = status.failure.as_ref().and_then(GroupError::withdrawal);
         let is_withdrawn_with_data =
             withdrawal.is_some_and(|reason| reason != Withdrawal::Uncounted);
         let (index, is_confirmed) = if may_be_stale && is_withdrawn_with_data {

@@ -152,7 +152,8 @@ impl Judge {
             ));
         };
         let log = core.log();
-        let has_state = !(log.has_pending_snapshot() || log.is_halted() || contents.is_damaged);
+        let has_state =
+            !(log.needs_or_restores_snapshot() || log.is_halted() || contents.is_damaged);
         let reported = match &replica.process {
             Some(process) => process.reported_applied().unwrap_or_default(),
             None => Index::default(),

@@ -194,7 +194,7 @@ impl World {
         if survivors == members {
             survivors = Nodes::of(node);
         }
-        let (named, seen) = (survivors.iter().map(id_of).collect(), core.seen());
+        let (named, seen) = (survivors.iter().map(id_of).collect(), core.recovery_basis());
         if heir.is_fenced() || core.check_recovery(&named, seen).is_err() {
             return Ok(false);
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use multiraft_engine::apply::{Applier, Completion};
 use multiraft_engine::description::Description;
-use multiraft_engine::error::StartError;
+use multiraft_engine::error::{NodeFailure, StartError};
 use multiraft_engine::raft::Group;
 use multiraft_engine::shard::scenarios::{Node, Observer};
 use multiraft_engine::shard::{
@@ -202,7 +202,7 @@ impl Process {
     pub fn fence(&mut self) {
         let error = LogError::Fenced(Arc::new(std::io::ErrorKind::Other.into()));
         (self.is_fenced, self.writes) = (true, 0);
-        self.broadcast(|| ShardInput::Fence(error.clone()));
+        self.broadcast(|| ShardInput::Fence(NodeFailure::Log(error.clone())));
     }
 
     /// Queues the last writes of an orderly stop.

@@ -8,7 +8,7 @@ use multiraft_engine::enrolment::Roster;
 use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft_engine::raft::effects::{Input, Snapshot};
 use multiraft_engine::raft::formats::FIRST_FORMAT;
-use multiraft_engine::raft::joining::Wish;
+use multiraft_engine::raft::joining::DesiredMembership;
 use multiraft_engine::raft::log::ApplyRule;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
 use multiraft_engine::raft::message::{Envelope, Message as PeerMessage};
@@ -87,7 +87,7 @@ impl Cluster {
             "wipe" => self.wipe(command),
             "enrol" => self.enrol(command),
             "join" => self.join(command),
-            "leave" => self.step_first(command, Input::Wish(Some(Wish::Leave))),
+            "leave" => self.step_first(command, Input::Wish(Some(DesiredMembership::Leave))),
             "recover" => self.recover(command),
             "lose-state" => self.lose_state(command),
             "lose-log" => self.lose_log(command),
@@ -362,7 +362,10 @@ impl Cluster {
         let survivors = command.values("survivors").map(parse_id);
         let survivors = survivors.collect::<Result<BTreeSet<_>, _>>()?;
         let node = self.node(node)?;
-        if let Err(reason) = node.raft.check_recovery(&survivors, node.raft.seen()) {
+        if let Err(reason) = node
+            .raft
+            .check_recovery(&survivors, node.raft.recovery_basis())
+        {
             self.text.push(format!("refused: {reason}"));
             return Ok(());
         }
@@ -440,7 +443,7 @@ impl Cluster {
 
     fn set_room(&mut self, command: &Command, room: Room) -> Done {
         let id = first_id(command)?;
-        self.node(id)?.raft.set_room(room);
+        self.node(id)?.raft.set_log_space(room);
         Ok(())
     }
 

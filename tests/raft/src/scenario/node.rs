@@ -10,7 +10,7 @@ use multiraft_engine::raft::conf_change::ConfChange;
 use multiraft_engine::raft::effects::{Effects, Input, ProposalOutcome, Snapshot, Source};
 use multiraft_engine::raft::formats::FIRST_FORMAT;
 use multiraft_engine::raft::incarnation::Identity;
-use multiraft_engine::raft::joining::Wish;
+use multiraft_engine::raft::joining::DesiredMembership;
 use multiraft_engine::raft::membership::Membership;
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::raft::scenarios::Control;
@@ -228,7 +228,7 @@ impl Node {
         self.applied = Applied::default();
         self.crash();
         self.is_down = false;
-        self.step(Input::Wish(Some(Wish::Join(member))));
+        self.step(Input::Wish(Some(DesiredMembership::Join(member))));
     }
 
     /// Starts again in another version.
@@ -254,7 +254,7 @@ impl Node {
         self.applied = Applied::default();
         self.crash();
         self.is_down = false;
-        self.step(Input::Wish(Some(Wish::Join(place))));
+        self.step(Input::Wish(Some(DesiredMembership::Join(place))));
     }
 
     /// Its clock goes on by one tick.

@@ -8,13 +8,14 @@ use multiraft_engine::apply::Applier;
 use multiraft_engine::config::Config;
 use multiraft_engine::description::{Description, Standing};
 use multiraft_engine::enrolment::Roster;
+use multiraft_engine::error::NodeFailure;
 use multiraft_engine::raft::progress::Window;
 use multiraft_engine::raft::read_index::ReadMode;
 use multiraft_engine::raft::{CommitNotice, Limits};
 use multiraft_engine::shard::{ApplyTask, Fetch, PeerBudget, Shard, ShardInput, Supervision};
 use multiraft_engine::snapshot::{SnapshotStore, SnapshotTask};
 use multiraft_engine::space::{self, Account};
-use multiraft_engine::start::{forget_left, load};
+use multiraft_engine::start::{finish_deletion, load};
 use multiraft_engine::state_machine::StateMachine;
 use multiraft_engine::traits::{GroupWrite, Log, StoredGroup, WriteBatch};
 use multiraft_engine::types::{GroupId, HardState, Index, Moment, NodeId};
@@ -340,7 +341,7 @@ impl Node {
             let shard = &mut shards[group.group.0 as usize % self.shards as usize];
             let failed = |error| panic!("node {}: {error}", self.id);
             if description.standing == Standing::Left {
-                let forgotten = forget_left(group.group, &*self.machine, &*store);
+                let forgotten = finish_deletion(group.group, &*self.machine, &*store);
                 forgotten.unwrap_or_else(failed);
                 shard.restore_left(group, description.membership);
                 self.relied_on.remove(&group.group);
@@ -466,7 +467,7 @@ impl Node {
         if let Some(error) = process.marks.take_fenced() {
             assert!(turn == Turn::Fenced, "fenced in secret");
             process.is_fenced = true;
-            self.push_all(|| ShardInput::Fence(error.clone()));
+            self.push_all(|| ShardInput::Fence(NodeFailure::Log(error.clone())));
             return Vec::new();
         }
         let durable = process.marks.take_durable();

@@ -20,7 +20,7 @@ mod wipe;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use multiraft_engine::error::ProposeError;
+use multiraft_engine::error::{NodeFailure, ProposeError};
 use multiraft_engine::events::GroupEvent;
 use multiraft_engine::raft::effects::Refusal;
 use multiraft_engine::raft::membership::{Member, MemberRole, Membership};
@@ -399,7 +399,7 @@ impl World {
             };
             if let Err(error) = process.log.append(batch) {
                 process.is_fenced = true;
-                self.nodes[at].push_all(|| ShardInput::Fence(error.clone()));
+                self.nodes[at].push_all(|| ShardInput::Fence(NodeFailure::Log(error.clone())));
                 let calls = effects.send.into_iter();
                 let calls = calls.filter(|it| it.message.is_wake_up_call());
                 return self.send(at, shard, calls.collect());

@@ -80,7 +80,7 @@ impl Group {
     }
 
     /// Returns the role and address with which this node is asking to join, if any.
-    pub(crate) fn requested_member(&self) -> Option<Member> {
+    pub fn requested_member(&self) -> Option<Member> {
         match &self.lifecycle.membership_goal()?.desired {
             DesiredMembership::Join(member) => Some(member.clone()),
             DesiredMembership::Leave => None,

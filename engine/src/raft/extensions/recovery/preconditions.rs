@@ -1,7 +1,7 @@
 //! The checks before a quorum recovery, which shrinks a group to its remaining members, the **survivors**.
 //!
 //! The operator first inspects the survivors, and then confirms the recovery. The replica refuses if its log or membership has
-//! changed in between ([`RecoveryBasis`]), or if no recovery is needed.
+//! changed in between ([`Seen`]), or if no recovery is needed.
 //!
 //! Some survivors cannot lead a recovery: a *witness*, which is a voter that stores no data, and a replica that lacks the group's
 //! *state*, which is the data of its state machine.
@@ -15,7 +15,7 @@ use crate::types::{Index, NodeId, Term};
 
 /// A replica's membership and last entry, as the operator has seen them when deciding on a quorum recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RecoveryBasis {
+pub struct Seen {
     /// The [index](crate::raft::membership::Membership::index) of the replica's applied membership.
     pub membership: Index,
     /// The index and term of the last entry in its log.
@@ -56,8 +56,8 @@ pub enum RecoveryRefusal {
 
 impl Group {
     /// Returns the facts that an operator must confirm for a quorum recovery on this replica.
-    pub(crate) fn recovery_basis(&self) -> RecoveryBasis {
-        RecoveryBasis {
+    pub fn recovery_basis(&self) -> Seen {
+        Seen {
             membership: self.membership.index,
             last: (self.log.last(), self.log.last_term()),
         }
@@ -70,7 +70,7 @@ impl Group {
     pub fn check_recovery(
         &self,
         survivors: &BTreeSet<NodeId>,
-        basis: RecoveryBasis,
+        basis: Seen,
     ) -> Result<(), RecoveryRefusal> {
         if let Some(leader) = self.leader {
             return Err(RecoveryRefusal::HasLeader(leader));

@@ -12,25 +12,25 @@ impl World {
             format!("g{group} stops: {error}")
         });
         let wipes = self.invariants.wipes(id);
-        if *error == Withdrawal::Uncounted.error() {
+        if *error == Withdrawal::Uncounted.into() {
             self.uncounted.insert((group, id, wipes));
             assert!(
                 wipes > 0 || self.volumes.is_some(),
                 "node {id} gives up group {group}, and has lost no disk"
             );
-        } else if *error == Withdrawal::RolledBack.error() {
+        } else if *error == Withdrawal::RolledBack.into() {
             assert!(
                 self.volumes
                     .as_ref()
                     .is_some_and(|it| it.rolled_back.contains(&id)),
                 "node {id} gives up group {group}, and its disk never went back"
             );
-        } else if *error == Withdrawal::Conflict.error() {
+        } else if *error == Withdrawal::Conflict.into() {
             assert!(
                 self.volumes.is_some(),
                 "node {id} has met a second history of group {group}"
             );
-        } else if *error == Withdrawal::Kept.error() {
+        } else if *error == Withdrawal::Kept.into() {
             match &mut self.volumes {
                 Some(volumes) => {
                     volumes.unexported.insert((id.get() as usize - 1, group));

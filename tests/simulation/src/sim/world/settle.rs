@@ -331,7 +331,7 @@ impl World {
                 .collect();
             let is_member = replicas.iter().all(|(_, s)| {
                 s.membership.members == wanted.members
-                    && s.failure != Some(Withdrawal::Uncounted.error())
+                    && s.failure != Some(Withdrawal::Uncounted.into())
                     && self.forgotten_member(&s.membership).is_none()
             });
             let ended = ends.iter().all(|(last, applied)| last == applied);

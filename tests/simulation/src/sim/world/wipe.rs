@@ -75,7 +75,7 @@ impl World {
     /// Whether a wiped replica has to return without an operator. Operators race with every second wipe of a node.
     pub(super) fn is_unattended(&self, id: NodeId, status: &GroupStatus) -> bool {
         let is_bootstrapped = !status.is_joining && status.membership.index == Index::ZERO;
-        let is_returning = status.failure == Some(Withdrawal::Uncounted.error());
+        let is_returning = status.failure == Some(Withdrawal::Uncounted.into());
         !self.is_enrolled()
             && self.invariants.wipes(id) % 2 == 1
             && (is_bootstrapped || is_returning)

@@ -1,13 +1,8 @@
 //! The reasons for which a replica stops serving although its state is undamaged. Such a stop is a **withdrawal**.
-//!
-//! [`GroupError`] is part of the released API, so it cannot get a variant for withdrawals. Each reason is therefore encoded as a
-//! fixed text in [`GroupError::Damaged`].
-
-use crate::state_machine::GroupError;
 
 /// The reason for a withdrawal. The variants are ordered by how urgently they need an operator, the most urgent first.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[error("{}", self.cause())]
 pub enum Withdrawal {
     /// The replica has found a peer whose log has diverged, because the group was bootstrapped twice or restored from old disks.
     Conflict,
@@ -22,14 +17,6 @@ pub enum Withdrawal {
 }
 
 impl Withdrawal {
-    /// Returns the withdrawal that this error encodes, if any.
-    pub fn of(error: &GroupError) -> Option<Self> {
-        match error {
-            GroupError::Damaged(text) => Self::named_in(text),
-            GroupError::NewerVersion(_) => None,
-        }
-    }
-
     /// Returns the withdrawal whose [`Self::cause`] ends `text`, if any. This also recognizes an error that another node has
     /// formatted.
     pub fn named_in(text: &str) -> Option<Self> {
@@ -43,12 +30,7 @@ impl Withdrawal {
             .find(|reason| text.ends_with(reason.cause()))
     }
 
-    /// Returns the error that encodes this withdrawal.
-    pub fn error(self) -> GroupError {
-        GroupError::Damaged(self.cause().to_owned())
-    }
-
-    /// Returns a description of the cause. Nodes of different releases compare these texts, so they never change.
+    /// Returns a description of the cause.
     pub fn cause(self) -> &'static str {
         match self {
             Self::Conflict => {
@@ -92,10 +74,4 @@ impl Withdrawal {
             }
         }
     }
-}
-
-/// Returns the words that precede `text` when a [`GroupError::Damaged`] is displayed. A withdrawal gets none, because its data is not
-/// damaged.
-pub(crate) fn prefix(text: &str) -> &'static str {
-    Withdrawal::named_in(text).map_or("its state is damaged: ", |_| "")
 }
