@@ -201,7 +201,7 @@ class Tables(unittest.TestCase):
             for name, limit in limits.items():
                 self.assertRegex(page, rf"\n\| `{name}` \|.* {limit} \|")
 
-    def test_the_chart_starts_from_the_latest_release(self) -> None:
+    def test_the_upgrades_start_from_the_latest_release(self) -> None:
         (latest,) = re.findall(r"(?m)^latest_release=(\w+)$", (CI / "machine.sh").read_text())
-        stages = (CI.parent / "tests/kubernetes/chart/stages.py").read_text()
-        self.assertEqual(re.findall(r'(?m)^PREVIOUS_COMMIT = "(\w+)"$', stages), [latest])
+        module = (CI.parent / "tests/operations/previous_release.py").read_text()
+        self.assertEqual(re.findall(r'(?m)^COMMIT = "(\w+)"$', module), [latest])

@@ -35,13 +35,19 @@ fn the_released_commands_flags_calls_and_routes_are_still_there() {
 }
 
 #[test]
+#[ignore = "needs Python 3.15 and the git history"]
+fn a_cluster_of_the_latest_release_is_upgraded_with_its_tenants_and_its_backup() {
+    passes("upgrade");
+}
+
+#[test]
 #[ignore = "needs Python 3.15, root and Debian with systemd"]
 fn a_cluster_of_packaged_machines_is_mended_by_the_manual() {
     passes("runbook");
 }
 
 #[test]
-#[ignore = "needs Python 3.15, root, Go, Helm, Prometheus, kubectl and kube-apiserver"]
+#[ignore = "needs Python 3.15, root, Go, Helm, Prometheus, kubectl, kube-apiserver, kube-controller-manager and the git history"]
 fn an_api_server_accepts_the_chart_and_runs_as_a_tenant_of_kamaji() {
     let clients = crate::support::judge::build_go("etcd/clients").unwrap();
     passes_with("kubernetes", &[clients.to_str().unwrap()]);
