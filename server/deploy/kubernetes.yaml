@@ -37,11 +37,13 @@ spec:
   # A node is ready once its groups have caught up. This adds time for leadership to return to it; Kubernetes before 1.34
   # ignores it for parallel pods.
   minReadySeconds: 30
+  # Pods of different peer protocols cannot talk to each other. A selector is immutable, so Kubernetes refuses a rolling update
+  # to another protocol. manifest.md has the steps for that upgrade.
   selector:
-    matchLabels: {app.kubernetes.io/name: multiraft}
+    matchLabels: {app.kubernetes.io/name: multiraft, multiraft/peer-protocol: "3"}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: multiraft}
+      labels: {app.kubernetes.io/name: multiraft, multiraft/peer-protocol: "3"}
     spec:
       automountServiceAccountToken: false
       # The variables of a service such as multiraft-api would be taken for settings.

@@ -3,7 +3,6 @@
 
 import json
 import re
-import shutil
 from pathlib import Path
 
 from documents import resolves
@@ -12,6 +11,8 @@ from support import DEPLOY, REPOSITORY, attempt, main, need, run, shell_blocks
 
 CHART = DEPLOY / "chart"
 PAGE = (REPOSITORY / "docs/operations/kubernetes.md").read_text()
+# This selects the pods of each peer protocol. Only the StatefulSet has a narrower selector.
+NODES = {"matchLabels": {"app.kubernetes.io/name": "it"}}
 ALL_PARTS = "image=it,certificates.certManager=true,backup.url=s3://bucket,backup.secret=it,monitoring.enabled=true"
 
 
@@ -20,8 +21,8 @@ def steps(heading):
     return shell_blocks(re.search(rf"^#+ {heading}\n(.*?)(?=^##|\Z)", PAGE, re.M | re.S)[1])
 
 
-def template(*flags, chart=CHART):
-    return run("helm", "template", "it", chart, "-n", "storage", "--set", ALL_PARTS, *flags)
+def template(*flags):
+    return run("helm", "template", "it", CHART, "-n", "storage", "--set", ALL_PARTS, *flags)
 
 
 def specs(text, part="spec"):
@@ -37,20 +38,13 @@ def pods(found):
 def check_defaults(found):
     assert "podAntiAffinity" in pods(found)[0]["spec"]["affinity"]
     (spread,) = pods(found)[0]["spec"]["topologySpreadConstraints"]
-    assert spread["topologyKey"] == "topology.kubernetes.io/zone" and spread["labelSelector"] == found["StatefulSet/it"]["selector"]
+    assert spread["topologyKey"] == "topology.kubernetes.io/zone" and spread["labelSelector"] == NODES
+    assert found["PodDisruptionBudget/it"]["selector"] == NODES and found["Service/it-client"]["selector"] == NODES["matchLabels"]
     assert "it-client.storage.svc.cluster.local" in found["Certificate/it-api"]["dnsNames"]
     copied = {f"AWS_{name}" for name in re.search(r"AWS_\((.*?)\)", steps("Backup and alerts")[0])[1].split("|")}
     for pod in pods(found):
         variables = pod["spec"]["containers"][0]["env"]
         assert {each["name"] for each in variables if each["name"].startswith("AWS_")} == copied
-
-
-def check_reused_values():
-    """`helm upgrade --reuse-values` renders the new templates with the former release's values.yaml."""
-    shutil.copytree(CHART, "reused")
-    shutil.copy(REPOSITORY / "tests/operations/chart_values_0.2.0.yaml", "reused/values.yaml")
-    # Only this default has changed since then. The upgrade page says that an upgrade keeps the former one.
-    assert template(chart="./reused") == template("--set", "backup.verifyFlags={--all,--max-age=1h}")
 
 
 def check_values(default):
@@ -111,7 +105,7 @@ def check_placement(default):
     Path("values.json").write_text(json.dumps(values))
     found = specs(template("-fvalues.json"))
     own, spec = (pods(each)[0]["spec"] for each in (default, found))
-    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": default["StatefulSet/it"]["selector"]}
+    apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": NODES}
     assert spec["affinity"] == affinity | {"podAntiAffinity": {required: [rack, apart]}}
     assert spec["topologySpreadConstraints"] == [rack, *own["topologySpreadConstraints"]]
     assert service.items() <= found["Service/it-client"].items()
@@ -126,6 +120,7 @@ def check_conflicts():
     for value, problem in {
         r"podLabels.app\.kubernetes\.io/name=other": "podLabels cannot",
         r"commonLabels.app\.kubernetes\.io/name=other": "commonLabels cannot",
+        "podLabels.multiraft/peer-protocol=other": "podLabels cannot",
         "podSecurityContext.runAsUsr=1": "runAsUsr",
         "terminationGracePeriodSeconds=0": "terminationGracePeriodSeconds",
         "podAnnotations.checksum/settings=fixed": "podAnnotations cannot",
@@ -177,7 +172,6 @@ def test():
     text = template()
     default = specs(text)
     check_defaults(default)
-    check_reused_values()
     check_values(default)
     check_common_labels(default)
     check_security_context(default)

@@ -22,9 +22,10 @@ def install():
     kubectl("create", "-f-", input=definitions("cert-manager.io/v1", "Certificate", "Issuer"))
     until("the resources are served", lambda: kubectl("api-resources") and kubectl("get", "certificates,issuers", "-ojson"))
     run("helm", "install", "it", CHART, "-n", NAMESPACE, "--set=image=it,replicas=5,certificates.certManager=true,settings=cluster-id=7")
+    labels = api("GET", f"/apis/apps/v1/namespaces/{NAMESPACE}/statefulsets/it")["spec"]["template"]["metadata"]["labels"]
     for seat in range(1, 6):
         spec = {"serviceAccountName": "pods", "containers": [{"name": "it", "image": "it"}]}
-        api("POST", f"/api/v1/namespaces/{NAMESPACE}/pods", {"metadata": {"name": f"it-{seat}"}, "spec": spec})
+        api("POST", f"/api/v1/namespaces/{NAMESPACE}/pods", {"metadata": {"name": f"it-{seat}", "labels": labels}, "spec": spec})
         set_readiness(seat, True)
 
 
@@ -37,17 +38,8 @@ def is_refused(values, cause):
     return ended.returncode != 0 and cause in ended.stderr
 
 
-def check_former_settings():
-    """A pod of a chart up to 0.3.0 lacks the annotation, and mounts the ConfigMap. Its text stays while one such pod exists."""
-    kubectl("annotate", "pods", "it-1", "it-2", "it-4", "it-5", "multiraft/settings=")
-    assert 'multiraft.toml: "cluster-id=7"' in upgrade("settings=cluster_id=7")
-    kubectl("annotate", "pods", "it-3", "multiraft/settings=")
-    assert 'multiraft.toml: "cluster_id=7"' in upgrade("settings=cluster_id=7")
-
-
 def test():
     install()
-    check_former_settings()
     assert is_refused("settings=", "from 7 to 1")
     upgrade("replicas=3,settings=cluster_id=7")
     upgrade("settings=,upgradeUnready=true")

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import chart_rendering
 import chart_upgrades
+import protocol_upgrades
 from chart_rendering import CHART, steps
 from control_plane import ControlPlane, api, etcd_clients
 from custom_resources import definitions
@@ -57,11 +58,12 @@ def test():
     chart_rendering.test()
     control_plane = ControlPlane()
     check_admission()
+    protocol_upgrades.test()
     chart_upgrades.test()
     host_kamaji(control_plane.store)
     control_plane.outlive_rotation_and_restore()
 
 
 if __name__ == "__main__":
-    need("helm", "kube-apiserver", "kubectl", "openssl")
+    need("helm", "git", "kube-apiserver", "kube-controller-manager", "kubectl", "openssl")
     isolated(test)

@@ -181,8 +181,17 @@ def a_group_has_no_quorum(step, one, two, three):
 
 
 def upgrade(step, *machines):
-    """The new package has the same program. upgrade.py mixes two different ones."""
+    """The new package has the same program. upgrade.py starts from the previous release."""
     shell("server/deploy/debian/build target/release/multiraft multiraft.deb 2")
+    one = machines[0]
+    pids = [machine.service("MainPID") for machine in machines]
+    # Only the first machine looks like one with another peer protocol.
+    one.run("rm /usr/share/multiraft/peer-protocol")
+    assert "stop all its nodes" in shell("install_package one", attempt).stderr
+    assert re.fullmatch(r"install ok installed \S+-1", one.run("dpkg-query --show --showformat '${Status} ${Version}' multiraft"))
+    shell("install_package two")
+    assert pids == [machine.service("MainPID") for machine in machines]
+    step(), step()
     assert "one version" in step()
     for machine in machines:
         assert machine.run("dpkg-query --show multiraft").endswith("-2\n")

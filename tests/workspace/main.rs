@@ -6,5 +6,6 @@
 )]
 
 mod layout;
+mod peer_protocol;
 mod rust_version;
 mod security;

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import cert_manager
 import client
+import previous_release
 from backup_s3 import PORTS, SECRET_KEY, start_seaweedfs, use_only_this_server
 from chart_rendering import steps
 from client import checked_load
@@ -33,9 +34,8 @@ from release import (
     set_values,
     shell,
 )
-from support import DEPLOY, REPOSITORY, attempt, run, shell_blocks
+from support import DEPLOY, attempt, run, shell_blocks
 
-PREVIOUS_COMMIT = "c2f6763"
 DEFINITIONS = definitions("cert-manager.io/v1", "Certificate", "Issuer")
 DEFINITIONS += definitions("monitoring.coreos.com/v1", "PodMonitor", "PrometheusRule")
 INSTALL, FOUND = steps("Install")[0].splitlines()
@@ -111,7 +111,7 @@ def manifest(arguments):
     check_out(DEPLOY)
     file = CHECKOUT / "server/deploy/kubernetes.yaml"
     file.write_text(file.read_text().replace("localhost/multiraft", arguments.image).replace("minReadySeconds: 30", "minReadySeconds: 0"))
-    apply, found = shell_blocks((DEPLOY / "manifest.md").read_text())
+    apply, found, _ = shell_blocks((DEPLOY / "manifest.md").read_text())
     shell(apply)
     await_rollout()
     for name in pods():
@@ -163,10 +163,8 @@ def own_certificates(arguments):
 @stage
 def install(arguments):
     """The chart and the image are those of the previous release."""
-    run("git", "-C", REPOSITORY, "archive", "--prefix=previous/", "-o", Path("previous.tar").resolve(), PREVIOUS_COMMIT, "server/deploy")
-    run("tar", "-xf", "previous.tar")
     open_shell()
-    check_out("previous/server/deploy")
+    check_out(previous_release.unpack_deploy())
     shell(INSTALL, IMAGE=arguments.previous_image)
     kubectl("label", "namespace", "storage", "pod-security.kubernetes.io/enforce=restricted")
     cert_manager.issue_all()
@@ -178,19 +176,40 @@ def install(arguments):
 
 @stage
 def upgrade(arguments):
+    """The previous release has another peer protocol. Its pods keep serving until the operator stops them all."""
     check_out(DEPLOY)
+    uids = pod_uids()
     with without_outage():
-        shell(steps("Upgrade")[0])
-    assert images() == {arguments.image}
+        assert "stop all pods first" in shell(steps("Upgrade")[0], attempt).stderr
+    assert pod_uids() == uids
+    put_first_key()
+    ids, before = [record["nodeId"] for record in records().values()], client.contents()
+    shell(steps("Upgrade to another peer protocol")[0])
+    await_three_copies()
+    assert images() == {arguments.image} and client.contents() == before
+    assert [record["nodeId"] for record in records().values()] == ids
     zones = {name: pod["metadata"]["labels"].get("topology.kubernetes.io/zone", "") for name, pod in pods().items()}
     assert {name: record.get("zone", "") for name, record in records().items()} == zones
 
 
+def marks():
+    return {pod["metadata"]["annotations"].get("mark") for pod in pods().values()}
+
+
+@stage
+def rolling_upgrade(arguments):
+    """An annotation stands for a further image with the same peer protocol."""
+    with without_outage():
+        shell(steps("Upgrade")[0].replace("image=$IMAGE", "image=$IMAGE,podAnnotations.mark=next"))
+    assert marks() == {"next"}
+
+
 @stage
 def rollback(arguments):
+    assert marks() == {"next"}, "this stage must follow `rolling_upgrade`"
     with without_outage():
         shell(steps("Roll back")[0])
-    assert images() == {arguments.previous_image}
+    assert marks() == {None}
 
 
 def misspell_a_setting():
@@ -212,9 +231,7 @@ def settings_of(name):
 
 @stage
 def wrong_setting(arguments):
-    """The mistake comes with the upgrade from the previous chart. Later rollouts have no pauses, which saves time."""
-    assert images() == {arguments.previous_image}, "this stage must follow `install` or `rollback`"
-    check_out(DEPLOY)
+    """Later rollouts have no pauses, which saves time."""
     corrected = 'group-quota = "4GiB"\n'
     with checked_load():
         misspell_a_setting()

@@ -1,8 +1,17 @@
-{{/* `helm upgrade --reuse-values` ignores a newer values.yaml, so a value added after 0.2.0 needs its default in the template too. */}}
+{{/* `helm upgrade --reuse-values` ignores a newer values.yaml, so each new value needs its default in the template too. */}}
 
 {{/* The labels of the nodes' pods. A release called multiraft has those of kubernetes.yaml, and can adopt its pods. */}}
 {{- define "multiraft.selector" -}}
 app.kubernetes.io/name: {{ .Release.Name | quote }}
+{{- end }}
+
+{{/*
+The selector of the StatefulSet, which also has the peer protocol. A selector is immutable, so Kubernetes refuses a rolling update to
+another protocol. That also stops `helm rollback` and tools that use `helm template`, which skip upgrade-checks.yaml.
+*/}}
+{{- define "multiraft.setSelector" -}}
+{{ include "multiraft.selector" . }}
+multiraft/peer-protocol: {{ index .Chart.Annotations "multiraft/peer-protocol" | quote }}
 {{- end }}
 
 {{/* The common labels. The argument lists the root context, and then labels that override them. */}}
@@ -32,15 +41,6 @@ app.kubernetes.io/name: {{ .Release.Name | quote }}
 {{- end }}
 {{- end }}
 {{- $id }}
-{{- end }}
-
-{{/* The pods of the installed StatefulSet in the order of their seats, as JSON. A missing pod is an empty object. */}}
-{{- define "multiraft.livePods" -}}
-{{- $pods := list }}
-{{- range lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | dig "spec" "replicas" 0 | int | until }}
-{{- $pods = append $pods (lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name (add1 .))) }}
-{{- end }}
-{{- toJson $pods }}
 {{- end }}
 
 {{- define "multiraft.pod" -}}

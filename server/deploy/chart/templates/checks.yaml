@@ -22,9 +22,11 @@
 {{- fail "certificates.apiIssuer and certificates.peerIssuer need certificates.certManager" }}
 {{- end }}
 {{- end }}
-{{- range list "podLabels" "commonLabels" }}
-{{- if hasKey (get $.Values . | default dict) "app.kubernetes.io/name" }}
-{{- fail (print . " cannot set app.kubernetes.io/name: that label selects the nodes") }}
+{{- range $value := list "podLabels" "commonLabels" }}
+{{- range $label, $_ := include "multiraft.setSelector" $ | fromYaml }}
+{{- if hasKey (get $.Values $value | default dict) $label }}
+{{- fail (printf "%s cannot set %s: that label selects the nodes" $value $label) }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- range $annotation, $_ := .Values.podAnnotations }}

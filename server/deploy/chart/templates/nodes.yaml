@@ -26,10 +26,10 @@ spec:
   minReadySeconds: {{ .Values.minReadySeconds }}
   selector:
     matchLabels:
-      {{- include "multiraft.selector" . | nindent 6 }}
+      {{- include "multiraft.setSelector" . | nindent 6 }}
   template:
     metadata:
-      labels: {{ include "multiraft.labels" (list $ .Values.podLabels (include "multiraft.selector" . | fromYaml)) }}
+      labels: {{ include "multiraft.labels" (list $ .Values.podLabels (include "multiraft.setSelector" . | fromYaml)) }}
       annotations:
         checksum/settings: {{ sha256sum .Values.settings | quote }}
         # Each revision has its own settings. A shared file would also stop the old pods at their next start, if it were wrong.

@@ -1,5 +1,22 @@
 {{- /* The upgrades of a running release that can cost groups their quorum. */}}
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+
+{{- /*
+A pod of another peer protocol would reach no peer, so no value permits this upgrade. Pods can outlive their StatefulSet, as in a
+takeover of the plain manifest.
+*/}}
+{{- $protocol := index .Chart.Annotations "multiraft/peer-protocol" }}
+{{- $advice := printf "has another peer protocol than this chart's version %s, so a new pod would reach no old pod. Nothing has changed. Back up the cluster, stop all pods first, and repeat this command with the new image: see docs/operations/kubernetes.md#upgrade-to-another-peer-protocol" $protocol }}
+{{- if and $live (ne (dig "spec" "selector" "matchLabels" "multiraft/peer-protocol" "" $live) $protocol) }}
+{{- fail (printf "the StatefulSet %s %s" .Release.Name $advice) }}
+{{- end }}
+{{- range until (int .Values.replicas) }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name (add1 .)) }}
+{{- if and $pod (ne (dig "metadata" "labels" "multiraft/peer-protocol" "" $pod) $protocol) }}
+{{- fail (printf "the pod %s %s" $pod.metadata.name $advice) }}
+{{- end }}
+{{- end }}
+
 {{- if and $live (not .Values.upgradeUnready) }}
 
 {{- /* All pods share one certificate. With another cluster's id in it, each old pod would fail at its next start. */}}
@@ -21,7 +38,8 @@ The pods beyond `replicas` stop under any update strategy.
 */}}
 {{- $isRolling := ne (dig "spec" "updateStrategy" "type" "" $live) "OnDelete" }}
 {{- $unready := "" }}
-{{- range $index, $pod := include "multiraft.livePods" . | fromJsonArray }}
+{{- range $index := until (int $live.spec.replicas) }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $.Release.Name (add1 $index)) }}
 {{- $isReady := false }}
 {{- range dig "status" "conditions" list $pod }}
 {{- if and (eq .type "Ready") (eq .status "True") (not $pod.metadata.deletionTimestamp) }}
