@@ -39,6 +39,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::address_book::AddressBook;
 use crate::credentials::Credentials;
 use crate::error::Error;
+use crate::handshake::OtherVersions;
 use crate::ports::SchemeSelector;
 use crate::standby::Standbys;
 use crate::twin::TwinEvidence;
@@ -65,6 +66,8 @@ pub struct Admission {
     pub(crate) standbys: Standbys,
     /// Detects another process that runs under this node's id.
     pub(crate) twin: TwinEvidence,
+    /// The peers that are refused because they speak another protocol version.
+    pub(crate) other_versions: OtherVersions,
     /// The time of the last handshake in which the peer was enrolled and this node was not. Such a peer normally rejects this node.
     /// The application reads this time to explain why the node has no connections.
     pub(crate) met_enrolled_peer_at: Mutex<Option<Instant>>,
@@ -81,6 +84,7 @@ impl Admission {
             address_book: AddressBook::default(),
             scheme_selector: SchemeSelector::default(),
             twin: TwinEvidence::default(),
+            other_versions: OtherVersions::default(),
             met_enrolled_peer_at: Mutex::default(),
             standbys: Standbys::default(),
             is_isolated: false.into(),

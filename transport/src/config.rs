@@ -61,8 +61,8 @@ pub struct Config {
     pub receive_bytes: usize,
     /// The timeout for connecting to a peer and completing the handshake; default 10 s.
     pub handshake_timeout: Duration,
-    /// The interval of pings (empty frames) on an idle connection; default 1 s. If the peer speaks protocol version 2.8 or later,
-    /// the interval is capped at 200 ms.
+    /// The interval of pings (empty frames) on an idle connection; default 1 s. On a connection for messages, the interval is capped
+    /// at 200 ms.
     pub ping_period: Duration,
     /// A connection is closed when nothing has arrived for this long; default 3 s. It must be at least three ping periods.
     pub silence_timeout: Duration,

@@ -4,17 +4,15 @@
 //! A *link* is this node's state for one peer, including the send queue. It outlives its connections.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use multiraft_engine::traits::PULSE_PERIOD;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::Error;
-use crate::fragments::Fragmenter;
 use crate::frame_reader::{FRAME_TIMEOUT_FACTOR, read_frames};
 use crate::frame_writer::FrameWriter;
-use crate::handshake::{FRAGMENTS_SINCE_MINOR, FREQUENT_PINGS_SINCE_MINOR, Peer};
+use crate::handshake::Peer;
 use crate::link::{Common, Link, TakenItems};
 use crate::stream::{Stream, Writer};
 use crate::woken::when_woken;
@@ -22,7 +20,7 @@ use crate::woken::when_woken;
 /// Exchanges messages until the connection ends, and then reports the end to `link`.
 ///
 /// `generation` is this connection's serial number within the link. `peer` holds what the peer has sent in the handshake, such as its
-/// minor protocol version and its *incarnation* (the id of its data directory).
+/// *incarnation* (the id of its data directory).
 pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     let Stream {
         reader,
@@ -31,20 +29,13 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
         ..
     } = stream;
     let common = &link.common;
-    // A peer with a recent protocol version expects frequent pings, so that it soon notices a silent node.
-    let ping_period = if peer.minor >= FREQUENT_PINGS_SINCE_MINOR {
-        common.config.ping_period.min(PULSE_PERIOD)
-    } else {
-        common.config.ping_period
-    };
-    let supports_fragments = peer.minor >= FRAGMENTS_SINCE_MINOR;
     // Besides a failed read or write, three events end the connection:
     // - The peer is no longer admitted. `chain` holds the certificates that it has presented.
     // - The cluster records another incarnation for the peer.
     // - A newer connection replaces this one.
     let write_and_watch = async {
         tokio::select! {
-            result = write_frames(writer, link, generation, ping_period, supports_fragments) => result,
+            result = write_frames(writer, link, generation) => result,
             error = common.admission.revoked(&common.credentials, link.node, &chain) => Err(error),
             error = common.admission.incarnation_mismatch(link.node, peer.incarnation) => Err(error),
             () = link.replaced(generation) => Err(Error::Replaced(link.node)),
@@ -52,34 +43,24 @@ pub async fn run(link: &Link, generation: u64, (stream, peer): (Stream, Peer)) {
     };
     // Reads wake this task most often. `when_woken` polls `write_and_watch` only if one of its own futures has caused the wake-up.
     let result = tokio::select! {
-        result = read_frames(reader, link, peer.incarnation, supports_fragments) => result,
+        result = read_frames(reader, link, peer.incarnation) => result,
         result = when_woken(write_and_watch) => result,
     };
     // Both branches end only with an error, so `Error::Closed` is just a default.
     link.disconnect(generation, &result.err().unwrap_or(Error::Closed));
 }
 
-/// Writes the link's queued messages as frames, and a ping after each idle `ping_period`.
-async fn write_frames(
-    writer: Writer,
-    link: &Link,
-    generation: u64,
-    ping_period: Duration,
-    supports_fragments: bool,
-) -> Result<(), Error> {
+/// Writes the link's queued messages as frames, and a ping after each idle ping period.
+async fn write_frames(writer: Writer, link: &Link, generation: u64) -> Result<(), Error> {
     let Common {
         config, metrics, ..
     } = &*link.common;
+    // The peer expects frequent pings, so that it soon notices a silent node.
+    let ping_period = config.ping_period.min(PULSE_PERIOD);
     let [frames_sent, bytes_sent] = [&metrics.frames_sent, &metrics.bytes_sent]
         .map(|family| family.get_or_create(&link.label).clone());
     let heartbeats_per_frame = link.heartbeats_per_frame.clone();
-    let frame_writer = FrameWriter::new(
-        writer,
-        supports_fragments.then(Fragmenter::default),
-        frames_sent,
-        bytes_sent,
-        heartbeats_per_frame,
-    );
+    let frame_writer = FrameWriter::new(writer, frames_sent, bytes_sent, heartbeats_per_frame);
     let shared_writer = Arc::new(Mutex::new(frame_writer));
     // Threads that send a message may also write to the connection directly, so the writer is shared.
     link.set_frame_writer(generation, &shared_writer);

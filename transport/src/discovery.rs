@@ -4,12 +4,11 @@
 //! its incarnation (the id of its data directory). It also has an [address book](crate::address_book), with the last known address of
 //! each node.
 //!
-//! The node *visits* each address at which a peer might listen: it sends one request ([`crate::inquiry`]) to whichever node is there.
-//! The transport of that node responds, and does not pass the request to its application:
+//! The node *visits* each address at which a peer might listen: it opens a connection of the kind `Discovery` to whichever node is
+//! there. The handshake ends with the visitor's address, and the transport of that node sends one response:
 //!
 //! ```text
-//! request   TAG | the visitor's address
-//! response  TAG | the responder's address | for each node in its address book: u32 id | address
+//! response  u32 length | u32 crc32 | the responder's address | for each node in its address book: u32 id | address
 //! ```
 //! [`crate::introduce`] defines the encoding of an address. Each end adds only the other end's own address to its address book, and
 //! only if the roster lists that node with its incarnation. The address of a third node may be outdated, so it is only used for
@@ -23,7 +22,6 @@
 //! this node's own former address.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,19 +33,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::error::Error;
-use crate::handshake::{self, to_dialable};
+use crate::handshake::{self, Kind, to_dialable};
 use crate::link::Common;
+use crate::slots::Slots;
+use crate::stream::Stream;
 use crate::{inquiry, introduce};
 
-/// The prefix of a visit's request and response. An older release does not know the prefix, and passes the request to its
-/// application. The application cannot mistake it for one of its own requests: those are protobuf, and never begin with a zero byte.
-pub(crate) const TAG: &[u8] = b"\0addresses";
 /// The interval after the first round of visits. It doubles with each round.
 const FIRST_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum interval between two rounds of visits.
 const MAX_INTERVAL: Duration = Duration::from_secs(8);
 /// The maximum number of visits in one round. A round needs a limit because each response can name further addresses.
 const MAX_VISITS: usize = 1024;
+/// The maximum number of visits that are served concurrently, in total and for one peer.
+const MAX_OPEN: usize = 64;
+const MAX_OPEN_PER_PEER: usize = 8;
 
 /// The result of a visit.
 struct Visit {
@@ -116,21 +116,21 @@ async fn try_visit(common: Arc<Common>, address: PeerAddress) -> Option<Visit> {
 
 /// Exchanges addresses with the node at `address`. Stores that node's own address in the book, if the roster lists the node.
 async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
-    let (mut stream, node, peer) = handshake::connect_to_any(common, address).await?;
-    let response = inquiry::exchange(&mut stream, &own_address_message(common)).await?;
-    let (mut responder_address, mut others) = (address.clone(), BTreeMap::new());
-    // A response without the tag comes from an older release. It only shows that the node is at the visited address.
-    if let Some(mut rest) = response.strip_prefix(TAG) {
-        // `to_dialable` fills in an empty host with the connection's remote IP address, and returns `None` for port 0.
-        let announced = introduce::read(&mut rest).await?;
-        responder_address = to_dialable(announced, stream.remote).unwrap_or(responder_address);
-        while !rest.is_empty() {
-            let other = NodeId::new(rest.read_u32_le().await?);
-            others.insert(
-                other.ok_or(Error::Malformed("an address of node 0"))?,
-                introduce::read(&mut rest).await?,
-            );
-        }
+    let (mut stream, node, peer) =
+        handshake::connect_to_any(common, address, Kind::Discovery).await?;
+    stream.writer.send(&introduce::encode(&common.own)).await?;
+    let response = inquiry::read_message(&mut stream, inquiry::MAX_RESPONSE_BYTES).await?;
+    let mut rest = response.as_slice();
+    // `to_dialable` fills in an empty host with the connection's remote IP address, and returns `None` for port 0.
+    let announced = to_dialable(introduce::read(&mut rest).await?, stream.remote);
+    let responder_address = announced.unwrap_or_else(|| address.clone());
+    let mut others = BTreeMap::new();
+    while !rest.is_empty() {
+        let other = NodeId::new(rest.read_u32_le().await?);
+        others.insert(
+            other.ok_or(Error::Malformed("an address of node 0"))?,
+            introduce::read(&mut rest).await?,
+        );
     }
     let is_listed = common.admission.is_in_roster(node, peer.incarnation);
     if is_listed {
@@ -145,27 +145,41 @@ async fn visit(common: &Common, address: &PeerAddress) -> Result<Visit, Error> {
     })
 }
 
-/// Returns the response to a visit from `node`, whose connection comes from `remote`. `request` holds the bytes after the tag.
-pub(crate) async fn respond(
-    common: &Common,
-    (node, incarnation): (NodeId, u64),
-    remote: IpAddr,
-    mut request: &[u8],
-) -> Result<Vec<u8>, Error> {
-    let book = &common.admission.address_book;
-    let address = to_dialable(introduce::read(&mut request).await?, remote);
-    if let Some(address) = address.filter(|_| common.admission.is_in_roster(node, incarnation)) {
-        book.on_announced(node, &address);
-    }
-    let mut response = own_address_message(common);
-    for (node, address) in book.all() {
-        response.extend(node.get().to_le_bytes());
-        response.extend(introduce::encode(&address));
-    }
-    Ok(response)
+/// The serving side of visits.
+pub(crate) struct Visits {
+    slots: Slots,
 }
 
-/// Returns the tag and this node's address. They form a whole request, and the start of a response.
-fn own_address_message(common: &Common) -> Vec<u8> {
-    [TAG, &introduce::encode(&common.own)].concat()
+impl Visits {
+    pub fn new() -> Self {
+        Self {
+            slots: Slots::new(MAX_OPEN, MAX_OPEN_PER_PEER),
+        }
+    }
+
+    /// Responds to a visit from `node`, which has announced `address`.
+    pub async fn serve(
+        &self,
+        common: &Common,
+        (node, incarnation): (NodeId, u64),
+        address: &PeerAddress,
+        mut stream: Stream,
+    ) -> Result<(), Error> {
+        let _slot = self
+            .slots
+            .take(node)
+            .ok_or(Error::Refused("too many visits"))?;
+        let book = &common.admission.address_book;
+        if common.admission.is_in_roster(node, incarnation) {
+            book.on_announced(node, address);
+        }
+        let mut response = introduce::encode(&common.own).to_vec();
+        for (node, address) in book.all() {
+            response.extend(node.get().to_le_bytes());
+            response.extend(introduce::encode(&address));
+        }
+        let writing = inquiry::write_message(&mut stream, &response);
+        let written = timeout(common.config.handshake_timeout, writing).await;
+        written.unwrap_or(Err(Error::Silent))
+    }
 }

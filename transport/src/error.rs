@@ -7,6 +7,7 @@ use multiraft_engine::types::NodeId;
 use tokio_rustls::rustls::{AlertDescription, Error as TlsError, InvalidMessage};
 
 use crate::certificates::CertificateError;
+use crate::handshake::UPGRADE_STEP;
 
 /// The reason why the transport could not start, or why a connection failed.
 #[derive(Debug, thiserror::Error)]
@@ -65,10 +66,8 @@ pub enum Error {
     /// A block of log entries in a frame is corrupt.
     #[error("damaged block in a frame: {0}")]
     Block(#[from] BlockError),
-    /// The peer has another major protocol version.
-    #[error(
-        "the peer speaks protocol {theirs}, this node {ours}: upgrade the node with the lower version"
-    )]
+    /// The peer has another protocol version.
+    #[error("the peer speaks protocol {theirs}, this node {ours}: {UPGRADE_STEP}")]
     Version { theirs: u16, ours: u16 },
     /// The peer belongs to another cluster.
     #[error(
@@ -139,7 +138,8 @@ fn advice(error: &TlsError) -> &'static str {
 }
 
 impl Error {
-    /// Whether the error is likely to persist until an operator acts. Such an error is logged as a warning.
+    /// Whether the error is likely to persist until an operator acts. Such an error is logged as a warning. `Version` is left out,
+    /// because the handshake logs it.
     pub(crate) fn needs_operator(&self) -> bool {
         matches!(
             self,
@@ -147,7 +147,6 @@ impl Error {
                 | Self::Identity { .. }
                 | Self::Host { .. }
                 | Self::Secret(_)
-                | Self::Version { .. }
                 | Self::Duplicate(_)
                 | Self::Overloaded
         )

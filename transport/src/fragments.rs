@@ -1,4 +1,4 @@
-//! Splits long frames into *fragments*, so that heartbeats and other control messages can be sent in between (protocol version 2.9).
+//! Splits long frames into *fragments*, so that heartbeats and other control messages can be sent in between.
 //! A *frame* is a batch of Raft messages. Its *data messages* are those that may be large, such as appends.
 //!
 //! A frame is delivered only when it is complete. Without fragments, one large entry could cause elections:

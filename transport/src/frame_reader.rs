@@ -92,7 +92,6 @@ pub(crate) async fn read_frames(
     reader: Reader,
     link: &Link,
     incarnation: u64,
-    supports_fragments: bool,
 ) -> Result<(), Error> {
     let bytes_received = &link.common.metrics.bytes_received;
     let bytes_received = bytes_received.get_or_create(&link.label).clone();
@@ -106,12 +105,7 @@ pub(crate) async fn read_frames(
     };
     loop {
         let header = frames.read_header().await?;
-        let fragment_bytes = if supports_fragments {
-            fragments::decode_header(&header)?
-        } else {
-            None
-        };
-        if let Some(bytes) = fragment_bytes {
+        if let Some(bytes) = fragments::decode_header(&header)? {
             bytes_received.inc_by(bytes as u64);
             frames.read_fragment(bytes).await?;
         } else {

@@ -40,8 +40,8 @@ pub(crate) struct FrameWriter {
     builder: FrameBuilder,
     /// The encoded bytes that the socket has not accepted yet.
     unwritten: VecDeque<Bytes>,
-    /// The rest of a long frame. `None` if the peer's protocol version has no fragments.
-    fragmenter: Option<Fragmenter>,
+    /// The rest of a long frame.
+    fragmenter: Fragmenter,
     /// The error from a sending thread's write, which the connection's task will report.
     failure: Option<Error>,
     frames_sent: Counter,
@@ -54,7 +54,6 @@ pub(crate) struct FrameWriter {
 impl FrameWriter {
     pub fn new(
         writer: Writer,
-        fragmenter: Option<Fragmenter>,
         frames_sent: Counter,
         bytes_sent: Counter,
         heartbeats_per_frame: Histogram,
@@ -64,7 +63,7 @@ impl FrameWriter {
             items: Vec::new(),
             builder: FrameBuilder::default(),
             unwritten: VecDeque::new(),
-            fragmenter,
+            fragmenter: Fragmenter::default(),
             failure: None,
             frames_sent,
             bytes_sent,
@@ -80,18 +79,14 @@ impl FrameWriter {
 
     /// Whether a long frame has further fragments. Only control messages may be encoded meanwhile.
     pub fn has_long_frame(&self) -> bool {
-        self.fragmenter.as_ref().is_some_and(|it| !it.is_empty())
+        !self.fragmenter.is_empty()
     }
 
     /// Queues the next fragment of the long frame behind the encoded frames, and writes as much as the socket accepts at once.
     pub fn send_fragment(&mut self) {
-        if let Some(fragmenter) = &mut self.fragmenter {
-            fragmenter.take_fragment(&mut self.unwritten);
-        }
-        if !self.flush_now()
-            && let Some(fragmenter) = &mut self.fragmenter
-        {
-            fragmenter.on_blocked();
+        self.fragmenter.take_fragment(&mut self.unwritten);
+        if !self.flush_now() {
+            self.fragmenter.on_blocked();
         }
     }
 
@@ -106,7 +101,7 @@ impl FrameWriter {
             lists::release_if_idle();
             return self.finish_frame(Fragmentation::Whole);
         }
-        if let Some(first_data) = self.start_of_long_data(&items) {
+        if let Some(first_data) = Self::start_of_long_data(&items) {
             self.encode(
                 items.drain(..first_data),
                 Fragmentation::Whole,
@@ -121,8 +116,7 @@ impl FrameWriter {
 
     /// Returns the position of the first data message, if the data messages are large enough to need fragments. In `items`, all control
     /// messages (such as heartbeats) precede the data messages (such as appends).
-    fn start_of_long_data(&self, items: &[Item]) -> Option<usize> {
-        self.fragmenter.as_ref()?;
+    fn start_of_long_data(items: &[Item]) -> Option<usize> {
         let first_data = items.partition_point(|item| Lane::of(&item.message) == Lane::Control);
         let mut bytes = 0;
         let is_long = items[first_data..].iter().any(|item| {
@@ -174,9 +168,9 @@ impl FrameWriter {
         self.frames_sent.inc();
         self.builder.drain(COPY_BELOW_BYTES, |piece| {
             self.bytes_sent.inc_by(piece.len() as u64);
-            match (fragmentation, &mut self.fragmenter) {
-                (Fragmentation::Fragments, Some(fragmenter)) => fragmenter.push(piece),
-                (Fragmentation::Whole, _) | (_, None) => self.unwritten.push_back(piece),
+            match fragmentation {
+                Fragmentation::Fragments => self.fragmenter.push(piece),
+                Fragmentation::Whole => self.unwritten.push_back(piece),
             }
         });
     }

@@ -11,15 +11,8 @@
 //!
 //! request, response = | u32 length | u32 crc32 | bytes |
 //! ```
-//! A request may begin with a tag, which decides who serves it on the peer:
-//!
-//! - `discovery::TAG` marks a request that finds peers. The transport serves it.
-//! - `standby::TAG` offers the connection as a *standby*. The peer's transport keeps the connection open, and uses it later if it cannot
-//!   dial the caller.
-//! - The application gets all other requests, and uses them to monitor other nodes. The client API cannot serve that purpose, because
-//!   a node has the credentials of a peer, but not those of a client.
-//!
-//! A caller may also open a *tunnel* instead of sending a request. The connection then carries an opaque byte stream (`tunnel.rs`).
+//! The application serves the requests, and uses them to monitor other nodes. The client API cannot serve that purpose, because a node
+//! has the credentials of a peer, but not those of a client.
 //!
 //! A node that is started with the command `multiraft etcd` may have to query its peers before it has a node id. Such a caller is a
 //! *visitor*, and uses the id `u32::MAX`. It may not know the peer's cluster id and node id either, and learns them as follows:
@@ -41,15 +34,14 @@ use tokio::sync::{mpsc, oneshot};
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::error::Error;
-use crate::handshake;
+use crate::handshake::{self, Kind};
 use crate::link::Common;
 use crate::ports::PeerPorts;
 use crate::slots::Slots;
 use crate::stream::Stream;
-use crate::{discovery, standby, tunnel};
 
 const MAX_REQUEST_BYTES: u32 = 4 << 10;
-const MAX_RESPONSE_BYTES: u32 = 2 << 20;
+pub(crate) const MAX_RESPONSE_BYTES: u32 = 2 << 20;
 /// The maximum number of inquiries that are served concurrently, in total and for one peer.
 const MAX_OPEN: usize = 64;
 const MAX_OPEN_PER_PEER: usize = 8;
@@ -90,16 +82,13 @@ impl Inquiries {
         receiver
     }
 
-    /// Serves one inquiry. `peer` holds the sender's node id and its incarnation, which is the random id of its data on disk.
-    /// `common` is the state that all connections of the node share. Its `admission` decides which nodes may connect and stay connected.
-    ///
-    /// Returns `Some` with the connection if the peer opens a tunnel, which is not served here. Returns `None` otherwise.
+    /// Serves one inquiry of the node `from`. `common` is the state that all connections of this node share.
     pub async fn serve(
         &self,
         common: &Common,
-        peer @ (from, _): (NodeId, u64),
+        from: NodeId,
         mut stream: Stream,
-    ) -> Result<Option<Stream>, Error> {
+    ) -> Result<(), Error> {
         let _slot = self
             .slots
             .take(from)
@@ -108,24 +97,12 @@ impl Inquiries {
         let serving = async {
             // The request has a shorter time limit than the whole inquiry. A peer that vanishes before its request arrives would
             // otherwise occupy the slot for all of `INQUIRY_TIME`.
-            let reading =
-                tokio::time::timeout(common.config.handshake_timeout, read_request(&mut stream));
-            let Some(request) = reading.await.unwrap_or(Err(Error::Silent))? else {
-                return Ok(Some(stream)); // the peer opens a tunnel
-            };
-            if let Some(request) = request.strip_prefix(discovery::TAG) {
-                let response = discovery::respond(common, peer, stream.remote, request).await?;
-                return write_message(&mut stream, &response).await.map(|()| None);
-            }
-            // A node that uses standby connections accepts the peer's offer by echoing the tag.
-            if request == standby::TAG && common.admission.are_standbys_enabled() {
-                write_message(&mut stream, standby::TAG).await?;
-                common.admission.standbys.keep(from, stream);
-                return Ok(None);
-            }
+            let reading = read_message(&mut stream, MAX_REQUEST_BYTES);
+            let request = tokio::time::timeout(common.config.handshake_timeout, reading).await;
+            let request = request.unwrap_or(Err(Error::Silent))?;
             let Some(to_application) = self.to_application.lock().clone() else {
                 tracing::debug!(%from, "an inquiry is dropped: the node may still be starting");
-                return Ok(None);
+                return Ok(());
             };
             let (response_sender, response_receiver) = oneshot::channel();
             to_application
@@ -141,7 +118,7 @@ impl Inquiries {
                 // The peer sends nothing more, so this read ends when it closes the connection.
                 _ = stream.reader.read_u8() => {}
             }
-            Ok(None)
+            Ok(())
         };
         tokio::select! {
             biased;
@@ -159,7 +136,7 @@ pub(crate) async fn inquire(
     address: &PeerAddress,
     request: &[u8],
 ) -> Result<Vec<u8>, Error> {
-    let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
+    let mut stream = handshake::connect_to_peer(common, peer, address, Kind::Inquiry).await?;
     exchange(&mut stream, request).await
 }
 
@@ -170,7 +147,7 @@ pub(crate) async fn round_trip(
     address: &PeerAddress,
     request: &[u8],
 ) -> Result<Duration, Error> {
-    let mut stream = handshake::connect_to_inquire(common, peer, address).await?;
+    let mut stream = handshake::connect_to_peer(common, peer, address, Kind::Inquiry).await?;
     let started = Instant::now();
     exchange(&mut stream, request).await?;
     Ok(started.elapsed())
@@ -180,24 +157,8 @@ pub(crate) async fn round_trip(
 ///
 /// `guess` holds the cluster id and node id that the caller expects at `address`. If they are wrong, the request is repeated with
 /// the ids from the node's hello.
-pub async fn inquire_as_visitor(
-    credentials: &Credentials,
-    guess: (u64, NodeId),
-    address: &PeerAddress,
-    request: &[u8],
-) -> Result<(u64, Vec<u8>), Error> {
-    visit(
-        (credentials, &PeerPorts::default()),
-        guess,
-        address,
-        request,
-    )
-    .await
-}
-
-/// Like [`inquire_as_visitor`], for a caller that will later listen on `ports`. A caller with certificates may dial without TLS only
-/// if one of those ports has no TLS.
-#[doc(hidden)]
+///
+/// The caller will later listen on `ports`. A caller with certificates may dial without TLS only if one of those ports has no TLS.
 pub async fn visit(
     (credentials, ports): (&Credentials, &PeerPorts),
     (mut cluster_id, mut peer): (u64, NodeId),
@@ -210,8 +171,7 @@ pub async fn visit(
     loop {
         // The visitor has no incarnation, but the handshake refuses 0, so it sends a placeholder.
         let config = Config::new(cluster_id, visitor, /* incarnation */ u64::MAX);
-        // An inquiry's handshake does not send the caller's own address, so `address` serves as a placeholder for it.
-        let mut common = Common::new(config, credentials.clone(), address.clone());
+        let mut common = without_transport(config, credentials.clone(), address);
         common.admission.scheme_selector.ports = ports.clone();
         match inquire(&common, peer, address, request).await {
             Err(Error::Cluster { theirs, .. }) if corrections_left > 0 => {
@@ -234,49 +194,38 @@ pub async fn inquire_at(
     request: &[u8],
 ) -> Result<Vec<u8>, Error> {
     let credentials = Credentials::open(&config.authentication, config.cluster_id, config.node)?;
-    // As in `visit`, `address` is a placeholder for the caller's own address.
-    let common = Common::new(config, credentials, address.clone());
-    let (mut stream, ..) = handshake::connect_to_any(&common, address).await?;
+    let common = without_transport(config, credentials, address);
+    let (mut stream, ..) = handshake::connect_to_any(&common, address, Kind::Inquiry).await?;
     exchange(&mut stream, request).await
 }
 
+/// Returns the state for one inquiry to `address`, by a caller that has no transport.
+fn without_transport(config: Config, credentials: Credentials, address: &PeerAddress) -> Common {
+    // An inquiry's handshake does not send the caller's own address, so `address` serves as a placeholder for it.
+    let mut common = Common::new(config, credentials, address.clone());
+    // This state ends with the inquiry, so each retry would log the warning again.
+    common.admission.other_versions.is_quiet = true;
+    common
+}
+
 /// Sends a request on an established connection, and reads the response.
-pub(crate) async fn exchange(stream: &mut Stream, request: &[u8]) -> Result<Vec<u8>, Error> {
+async fn exchange(stream: &mut Stream, request: &[u8]) -> Result<Vec<u8>, Error> {
     write_message(stream, request).await?;
-    let header = read_header(stream).await?;
-    read_body(stream, header, MAX_RESPONSE_BYTES).await
+    read_message(stream, MAX_RESPONSE_BYTES).await
 }
 
 /// Writes a request or a response, after its length and its checksum.
-async fn write_message(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
+pub(crate) async fn write_message(stream: &mut Stream, bytes: &[u8]) -> Result<(), Error> {
     // A length that does not fit becomes `u32::MAX`, which exceeds the receiver's limit.
     let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_le_bytes();
     let message = [&length, &crc32fast::hash(bytes).to_le_bytes(), bytes].concat();
     Ok(stream.writer.send(&message).await?)
 }
 
-/// Reads a request. Returns `None` if the peer opens a tunnel instead.
-async fn read_request(stream: &mut Stream) -> Result<Option<Vec<u8>>, Error> {
-    let header = read_header(stream).await?;
-    // A tunnel begins with a header that has the reserved length `tunnel::OPEN` and the checksum 0.
-    if header == (tunnel::OPEN, 0) {
-        return Ok(None);
-    }
-    read_body(stream, header, MAX_REQUEST_BYTES).await.map(Some)
-}
-
-/// Reads the header of a request or a response: its length and its checksum.
-async fn read_header(stream: &mut Stream) -> Result<(u32, u32), Error> {
-    let reader = &mut stream.reader;
-    Ok((reader.read_u32_le().await?, reader.read_u32_le().await?))
-}
-
-/// Reads the bytes that follow a header, and verifies their checksum.
-async fn read_body(
-    stream: &mut Stream,
-    (length, crc): (u32, u32),
-    max_bytes: u32,
-) -> Result<Vec<u8>, Error> {
+/// Reads a request or a response, and verifies its checksum.
+pub(crate) async fn read_message(stream: &mut Stream, max_bytes: u32) -> Result<Vec<u8>, Error> {
+    let length = stream.reader.read_u32_le().await?;
+    let crc = stream.reader.read_u32_le().await?;
     if length > max_bytes {
         return Err(Error::Malformed("an inquiry or its answer is too long"));
     }

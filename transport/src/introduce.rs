@@ -21,7 +21,6 @@
 //!                                      ◀─  dials the address: hello (kind 1: messages)
 //! ```
 //! The checksum covers the port, the length and the host. An empty host stands for the source IP address of the introduction.
-//! The address is not sent to a peer with minor protocol version 0, which cannot decode it.
 //!
 //! Invariants:
 //! - An introduction never ends an existing connection.
@@ -37,7 +36,7 @@ use multiraft_engine::types::NodeId;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use crate::error::Error;
-use crate::handshake;
+use crate::handshake::{self, Kind};
 use crate::link::{Common, Link};
 
 /// The size of the port and the host's length, which precede the host.
@@ -92,7 +91,7 @@ async fn wait_for_connection(link: &Link, pause: impl Future<Output = ()>) -> bo
 /// Dials the peer at `address`, sends this node's own address, and waits until the peer closes the connection. The peer also closes
 /// it after a refusal, so `Ok` does not prove that the peer has accepted the introduction.
 async fn introduce(common: &Common, peer: NodeId, address: &PeerAddress) -> Result<(), Error> {
-    let mut stream = handshake::connect_to_introduce(common, peer, address).await?;
+    let mut stream = handshake::connect_to_peer(common, peer, address, Kind::Introduction).await?;
     stream.writer.send(&encode(&common.own)).await?;
     match stream.reader.read(&mut [0]).await? {
         0 => Ok(()), // the end of the stream

@@ -1,5 +1,8 @@
 //! The network transport between nodes. One TCP connection for each pair of nodes carries the Raft messages of all groups.
 //!
+//! This crate is internal to multiraft, and any release may change its API. A program uses the crate `multiraft`, which exports
+//! [`Authentication`] and the types in it.
+//!
 //! ```text
 //! engine ─ send(messages) ─▶ a bounded queue per peer ─▶ frames ─▶ one TCP connection ─▶ frames ─▶ the peer's observer
 //! ```
@@ -57,14 +60,12 @@ pub mod links;
 pub mod metrics;
 mod p521;
 pub mod pending;
-#[doc(hidden)]
 pub mod ports;
 pub mod queue;
 pub mod secret;
 mod slots;
 pub mod snapshot;
 pub mod snapshot_net;
-#[doc(hidden)]
 pub mod socket;
 mod standby;
 pub mod stream;
@@ -74,7 +75,6 @@ pub mod traffic;
 pub mod tunnel;
 mod twin;
 pub mod verifier;
-#[doc(hidden)]
 pub mod woken;
 
 pub use certificates::{CertificateFiles, PemFile};

@@ -34,7 +34,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify};
 use crate::address::Addresses;
 use crate::deferral::Deferral;
 use crate::frame_writer::FrameWriter;
-use crate::handshake::{FREQUENT_PINGS_SINCE_MINOR, Peer};
+use crate::handshake::Peer;
 use crate::metrics::{PeerLabel, label};
 use crate::queue::Queue;
 use crate::traffic::Traffic;
@@ -42,7 +42,6 @@ use crate::traffic::Traffic;
 pub use addresses::Seek;
 pub use common::{Common, ObserverSlot};
 pub use lifecycle::Reached;
-pub use send::Next;
 pub(crate) use send::TakenItems;
 
 /// The state for one peer node, whether or not it is connected.
@@ -121,9 +120,9 @@ impl Link {
         }
     }
 
-    /// Returns the random id of the peer's process ([`Common::process`]), if the peer is connected and its version sends one.
+    /// Returns the random id of the peer's process ([`Common::process`]), if the peer is connected.
     pub fn process(&self) -> Option<NonZeroU64> {
-        self.state.lock().connection.as_ref()?.peer.process
+        Some(self.state.lock().connection.as_ref()?.peer.process)
     }
 
     /// Whether the link can be removed: it has no address, no connection and no dial task.
@@ -139,10 +138,9 @@ impl Link {
     }
 
     /// Returns the number of reads, by which the engine detects a silent peer. A peer normally sends a frame at least every
-    /// 200 ms. Returns `None` if the peer's protocol version (`minor`) is too old for that, or if the peer is not connected.
+    /// 200 ms. Returns `None` if the peer is not connected.
     pub(crate) fn liveness_counter(&self) -> Option<u64> {
-        let pings_frequently =
-            self.state.lock().connection.as_ref()?.peer.minor >= FREQUENT_PINGS_SINCE_MINOR;
-        pings_frequently.then(|| self.reads.load(Ordering::Relaxed))
+        let is_connected = self.state.lock().connection.is_some();
+        is_connected.then(|| self.reads.load(Ordering::Relaxed))
     }
 }

@@ -205,8 +205,7 @@ impl Links {
             .collect()
     }
 
-    /// Returns the number of socket reads for each connected peer. A rising number shows that the peer is alive. Peers of older
-    /// versions are omitted, because they ping too rarely for that check.
+    /// Returns the number of socket reads for each connected peer. A rising number shows that the peer is alive.
     pub(crate) fn liveness_counters(&self) -> BTreeMap<NodeId, u64> {
         let links = self.by_peer.lock();
         let liveness_counters = links

@@ -21,7 +21,7 @@ pub struct Metrics {
     pub connected: Family<PeerLabel, Gauge>,
     /// Bytes of queued messages.
     pub queue_bytes: Family<PeerLabel, Gauge>,
-    /// Messages dropped because the queue was full, the peer was not connected, or the peer's version cannot decode them.
+    /// Messages dropped because the queue was full, or the peer was not connected.
     pub dropped: Family<PeerLabel, Counter>,
     /// Messages dropped because they exceed the maximum size of a frame, the unit in which messages are written to a connection.
     pub oversized: Family<PeerLabel, Counter>,

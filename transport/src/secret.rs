@@ -140,7 +140,7 @@ fn check(expected: &Hmac<Sha256>, proof: &[u8; PROOF_BYTES]) -> Result<(), Error
 mod tests {
     use super::*;
 
-    /// Nodes of different releases must compute the same proofs.
+    /// A change of the proofs needs a new protocol version.
     #[test]
     fn proofs_match_fixed_test_vectors() {
         let secret = Secret::new(&[7; 32]).expect("long enough");

@@ -70,7 +70,9 @@ pub fn is_local(host: &str) -> bool {
 /// A listening socket.
 #[derive(Debug)]
 pub enum Bound {
+    /// A TCP port.
     Tcp(TcpListener),
+    /// A Unix socket.
     Unix(UnixListener),
 }
 
@@ -101,6 +103,7 @@ impl Bound {
         listener.map(Self::Tcp)
     }
 
+    /// Returns the bound address, or a placeholder for a Unix socket.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         match self {
             Self::Tcp(listener) => listener.local_addr(),

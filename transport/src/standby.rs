@@ -5,14 +5,14 @@
 //!
 //! ```text
 //! node that cannot be dialled                 peer
-//!   dials, and sends TAG                ─▶
-//!                                       ◀─    responds with TAG, and keeps the connection
+//!   dials, and runs the handshake       ─▶
+//!                                       ◀─    responds with KEPT, and keeps the connection
 //!                                       ◀─    when its own dial has failed: sends its hello, the first message of a handshake
 //!   completes the handshake, and offers a new connection
 //! ```
 //! A node does not know in advance whether it can be dialled. It offers one connection to each peer if it is registered in a cluster
 //! ([`multiraft_engine::enrolment`]), or if it listens on etcd peer URLs ([`PeerPorts`](crate::ports::PeerPorts)). A peer keeps
-//! the connection under the same conditions. Any other peer, or one with an older version, does not respond with `TAG`.
+//! the connection under the same conditions. Any other peer responds with `DECLINED`.
 //!
 //! [`offer_forever`] is the offering side, and [`Standbys`] is the side that keeps and uses the offers. Each side calls the other
 //! node `peer`.
@@ -24,18 +24,19 @@ use std::time::Duration;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use parking_lot::Mutex;
+use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::address_book::staggered;
 use crate::error::Error;
-use crate::handshake::{self, Hello};
-use crate::inquiry;
+use crate::handshake::{self, Hello, Kind};
 use crate::link::{Common, Link};
 use crate::stream::Stream;
 
-/// The request that offers a connection, and also the response which confirms that the connection is kept.
-pub(crate) const TAG: &[u8] = b"\0standby";
+/// The responses to an offer.
+const DECLINED: u8 = 0;
+const KEPT: u8 = 1;
 /// The offering side replaces an unused connection after this time, because a firewall may have dropped it silently.
 const LIFETIME: Duration = Duration::from_secs(10);
 /// How long a direct dial runs before the standby connection is tried too.
@@ -75,7 +76,7 @@ enum Route {
 
 impl Standbys {
     /// Stores the connection that a peer has offered, and drops the expired ones.
-    pub fn keep(&self, peer: NodeId, stream: Stream) {
+    fn keep(&self, peer: NodeId, stream: Stream) {
         let mut offers = self.offers.lock();
         let last_dial_used_standby = offers
             .remove(&peer)
@@ -157,6 +158,20 @@ impl Standbys {
     }
 }
 
+/// Responds to a peer's offer, and keeps the connection if this node uses standbys.
+pub(crate) async fn on_offer(
+    common: &Common,
+    peer: NodeId,
+    mut stream: Stream,
+) -> Result<(), Error> {
+    if !common.admission.are_standbys_enabled() {
+        return Ok(stream.writer.send(&[DECLINED]).await?);
+    }
+    stream.writer.send(&[KEPT]).await?;
+    common.admission.standbys.keep(peer, stream);
+    Ok(())
+}
+
 /// Keeps a standby connection open to the peer of `link`, for as long as one of this node's groups lists that peer as a member
 /// (`is_named`). Each connection that the peer uses is passed to `accept`, with the peer's hello.
 pub(crate) async fn offer_forever(link: Arc<Link>, accept: impl Fn(Stream, Hello)) {
@@ -204,14 +219,14 @@ async fn offer_once(
     address: &PeerAddress,
 ) -> Result<Option<(Stream, Hello)>, Error> {
     let offering = async {
-        let mut stream = handshake::connect_for_standby(common, peer, address).await?;
-        let response = inquiry::exchange(&mut stream, TAG).await?;
+        let mut stream = handshake::connect_directly(common, peer, address, Kind::Standby).await?;
+        let response = stream.reader.read_u8().await?;
         Ok((stream, response))
     };
     let offered = timeout(common.config.handshake_timeout, offering).await;
     let (mut stream, response) = offered.unwrap_or(Err(Error::Silent))?;
-    if response != TAG {
-        // The peer has not kept the connection, for example because it has an older version. The wait limits the rate of further offers.
+    if response != KEPT {
+        // The wait limits the rate of further offers.
         sleep(LIFETIME).await;
         return Ok(None);
     }

@@ -4,8 +4,11 @@
 //!
 //! - A *link* carries the Raft messages of all groups between two nodes.
 //! - A snapshot connection carries a snapshot's file.
-//! - An *inquiry* is one request and its response. It may instead open a *tunnel*, which is a byte stream for the application.
+//! - An *inquiry* is one request and its response.
+//! - A *tunnel* is a byte stream for the application.
 //! - An *introduction* announces the sender's address.
+//! - A *visit* exchanges the addresses of the cluster's nodes.
+//! - A *standby* is an idle connection, which its receiver uses if it cannot dial the sender.
 //!
 //! Received messages and connection events go to the *observer*, which is the engine's callback.
 //!
@@ -42,8 +45,9 @@ use tokio::sync::mpsc;
 use self::listeners::bind_listeners;
 use crate::config::Config;
 use crate::credentials::Credentials;
+use crate::discovery::Visits;
 use crate::error::Error;
-use crate::handshake;
+use crate::handshake::{self, Kind};
 use crate::hosts::PeerCheck;
 use crate::inquiry::{self, Inquiries, Inquiry};
 use crate::link::Common;
@@ -76,6 +80,7 @@ struct Shared {
     snapshots: Snapshots,
     inquiries: Inquiries,
     tunnels: Tunnels,
+    visits: Visits,
     /// Limits the rate of warnings about refused connections.
     warning_throttle: Throttle,
 }
@@ -89,21 +94,18 @@ impl TcpTransport {
         snapshots: Arc<dyn SnapshotStore>,
         runtime: Handle,
     ) -> Result<Arc<Self>, Error> {
-        Self::bind_with(config, PeerCheck::Node, snapshots, runtime).await
+        Self::bind_ports(
+            config,
+            PeerCheck::Node,
+            PeerPorts::default(),
+            snapshots,
+            runtime,
+        )
+        .await
     }
 
-    /// Like [`Self::bind`], but `check` selects how the peers' certificates are checked.
-    pub async fn bind_with(
-        config: Config,
-        check: PeerCheck,
-        snapshots: Arc<dyn SnapshotStore>,
-        runtime: Handle,
-    ) -> Result<Arc<Self>, Error> {
-        Self::bind_ports(config, check, PeerPorts::default(), snapshots, runtime).await
-    }
-
-    /// Like [`Self::bind_with`], but listens on the addresses in `ports`. If there are none, it uses the port in `config`.
-    #[doc(hidden)]
+    /// Like [`Self::bind`], but listens on the addresses in `ports`, if there are any. `check` selects how the peers' certificates are
+    /// checked.
     pub async fn bind_ports(
         config: Config,
         check: PeerCheck,
@@ -131,6 +133,7 @@ impl TcpTransport {
             snapshots: Snapshots::new(Arc::clone(&common), snapshots, runtime),
             inquiries: Inquiries::new(),
             tunnels: Tunnels::new(),
+            visits: Visits::new(),
             warning_throttle: Throttle::default(),
             common,
         });
@@ -142,7 +145,6 @@ impl TcpTransport {
     }
 
     /// Begins to admit peers. A transport that was bound with [`PeerPorts::starts_isolated`] refuses all peers until this call.
-    #[doc(hidden)]
     pub fn end_isolation(&self) {
         self.shared
             .common
@@ -154,13 +156,22 @@ impl TcpTransport {
     /// Whether peers have refused this process in the last few seconds. There are two possible reasons:
     /// - Another process, a *twin*, runs under the same node id.
     /// - The peers are enrolled in a directory, and this node is not.
-    #[doc(hidden)]
     pub fn is_shut_out(&self) -> bool {
         let common = &self.shared.common;
         // `met_enrolled_peer_at` is the time of the last handshake in which the peer was enrolled and this node was not.
         // `twin::is_recent` is reused for that time, so that both reasons expire after the same period.
         twin::was_detected_recently(common)
             || twin::is_recent(common, *common.admission.met_enrolled_peer_at.lock())
+    }
+
+    /// Returns the protocol version of a peer that was refused because of it. The record ends when that peer connects with this node's
+    /// version.
+    pub fn other_version_of(&self, peer: NodeId) -> Option<u16> {
+        let common = &self.shared.common;
+        common
+            .admission
+            .other_versions
+            .get(common.config.cluster_id, peer)
     }
 
     /// Returns the address that the transport listens on.
@@ -182,7 +193,6 @@ impl TcpTransport {
     }
 
     /// Returns the names of the certificate files whose current contents are unusable.
-    #[doc(hidden)]
     pub fn refused_files(&self) -> Vec<&'static str> {
         match &self.shared.common.credentials {
             Credentials::Certificates(certificates) => certificates.refused_files(),
@@ -203,7 +213,6 @@ impl TcpTransport {
 
     /// Sets the addresses that the directory has for the nodes in the roster. A dial tries them before any address that
     /// comes from a group's membership, or that is passed to a method such as [`Self::inquire`].
-    #[doc(hidden)]
     pub fn set_addresses(&self, mut addresses: BTreeMap<NodeId, PeerAddress>) {
         addresses.retain(|_, address| address.is_well_formed());
         self.shared
@@ -215,7 +224,6 @@ impl TcpTransport {
 
     /// Starts a background search for the nodes in the roster, which also announces this node's address to them. `seeds` are
     /// additional addresses to try.
-    #[doc(hidden)]
     pub fn find_peers(&self, seeds: Vec<PeerAddress>) {
         let links = Arc::clone(&self.shared.links);
         self.shared.links.spawn(links.find_peers(seeds));
@@ -229,7 +237,7 @@ impl TcpTransport {
     /// Returns the id of the node that listens at an address.
     pub async fn identify(&self, address: &PeerAddress) -> Result<NodeId, Error> {
         let common = &self.shared.common;
-        let dialling = handshake::connect_to_any(common, address);
+        let dialling = handshake::connect_to_any(common, address, Kind::Inquiry);
         let dialled = tokio::time::timeout(common.config.handshake_timeout, dialling).await;
         let (_stream, node, _peer) = dialled.unwrap_or(Err(Error::Silent))?;
         Ok(node)
@@ -304,7 +312,6 @@ impl TcpTransport {
     }
 
     /// Returns a histogram of the number of heartbeats in each sent frame that has any.
-    #[doc(hidden)]
     pub fn heartbeats_per_frame(&self) -> Histogram {
         self.shared.links.heartbeats_per_frame.clone()
     }

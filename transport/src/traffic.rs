@@ -52,7 +52,6 @@ impl Traffic {
 
     /// Returns how many of a group's heartbeats were dropped for lack of a connection. The count starts at the first call of
     /// [`Self::of`] for that group.
-    #[doc(hidden)]
     pub fn unsent_heartbeats(&self, group: GroupId) -> u64 {
         self.groups
             .lock()

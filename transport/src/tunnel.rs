@@ -1,11 +1,8 @@
 //! Tunnels: an opaque byte stream to a peer, on a connection of its own. Nodes use them to forward gRPC calls.
 //!
-//! A tunnel starts like an [inquiry](crate::inquiry), the transport's exchange of one request and one response:
-//!
-//! 1. The two nodes run the handshake of an inquiry, and authenticate each other as on any other connection.
-//! 2. The dialler sends a request header with the reserved length `0xffffffff` and a zero checksum, each a `u32`.
-//! 3. The peer accepts with the byte 1. A peer of an earlier release, which has no tunnels, refuses that length instead.
-//! 4. Bytes flow in both directions, until one side closes, the peer is banned, or its certificate no longer verifies.
+//! 1. The two nodes run the handshake, and authenticate each other as on any other connection.
+//! 2. The peer accepts the tunnel with the byte 1, or closes the connection.
+//! 3. Bytes flow in both directions, until one side closes, the peer is banned, or its certificate no longer verifies.
 
 use std::net::SocketAddr;
 
@@ -16,13 +13,11 @@ use tokio::io::{AsyncReadExt, DuplexStream, copy, duplex, split};
 use tokio::sync::mpsc;
 
 use crate::error::Error;
-use crate::handshake;
+use crate::handshake::{self, Kind};
 use crate::link::Common;
 use crate::slots::Slots;
 use crate::stream::Stream;
 
-/// The reserved length that opens a tunnel. It is sent in place of the length of an inquiry's request.
-pub(crate) const OPEN: u32 = u32::MAX;
 /// The byte with which the peer accepts a tunnel.
 const ACCEPTED: u8 = 1;
 /// Bytes that are buffered in each direction.
@@ -88,12 +83,7 @@ pub(crate) async fn dial(
     peer: NodeId,
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
-    let mut connection = handshake::connect_to_inquire(common, peer, address).await?;
-    // As a little-endian `u64`, `OPEN` is the reserved length followed by the zero checksum.
-    connection
-        .writer
-        .send(&u64::from(OPEN).to_le_bytes())
-        .await?;
+    let mut connection = handshake::connect_to_peer(common, peer, address, Kind::Tunnel).await?;
     match connection.reader.read_u8().await? {
         ACCEPTED => Ok(connection),
         _ => Err(Error::Malformed("an unknown response to a tunnel")),

@@ -36,7 +36,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::error::Error;
-use crate::handshake;
+use crate::handshake::{self, Kind};
 use crate::link::Common;
 use crate::links::Links;
 use crate::throttle::Throttle;
@@ -182,7 +182,7 @@ async fn dial(common: Arc<Common>, address: PeerAddress) {
     let evidence = &common.admission.twin;
     let times_reached_before = evidence.times_reached.load(Ordering::Relaxed);
     let detected_before = *evidence.detected_at.lock();
-    let connecting = handshake::connect_to_any(&common, &address);
+    let connecting = handshake::connect_to_any(&common, &address, Kind::Inquiry);
     let outcome = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
     // The handshake fails with `Duplicate` if it reaches this process, a twin, or a peer that is connected to a twin. The last two cases
     // are detections, and only the second raises `times_reached`.

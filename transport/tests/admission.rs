@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::certificates::{Age, Authority};
 use crate::support::node::{End, end, local};
-use crate::support::raw::{self, Hello, Place, call, rest};
+use crate::support::raw::{self, Hello, INQUIRY, Place, call, rest};
 use crate::support::{PATIENCE, Seen, file, id, install};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, Transport};
@@ -17,9 +17,6 @@ use multiraft_transport::{Authentication, CertificateFiles, Config, Error};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
-
-/// The kind of an inquiry's hello.
-const INQUIRY: u32 = 4;
 
 /// A node that ends no connection for its silence.
 async fn node(node: u32, authentication: Authentication) -> End {
@@ -361,18 +358,13 @@ async fn a_refused_node_has_no_use_of_an_open_inquiry_or_of_a_handshake_that_it_
     })
     .await;
     let _inquiries = two.transport.inquiries();
-    let hello = |minor, kind| Hello {
-        minor,
+    let hello = |kind| Hello {
         from: 1,
         to: 2,
         kind,
     };
-    let mut inquiry = call(&two, hello(6, INQUIRY)).await;
-    let mut dragged = call(&two, hello(6, raw::MESSAGES)).await;
-    for stream in [&mut inquiry, &mut dragged] {
-        stream.write_u64_le(9).await.unwrap();
-        stream.read_u64_le().await.expect("the node's process");
-    }
+    let inquiry = call(&two, hello(INQUIRY)).await;
+    let mut dragged = call(&two, hello(raw::MESSAGES)).await;
     two.transport.set_refused_nodes([id(1)]);
     assert_eq!(rest(inquiry).await, []);
     let addresses = raw::told(b"127.0.0.1", 1).repeat(2);
@@ -388,14 +380,11 @@ async fn an_inquiry_whose_question_is_lost_ends_with_the_handshake_timeout() {
     })
     .await;
     let hello = Hello {
-        minor: 6,
         from: 1,
         to: 2,
         kind: INQUIRY,
     };
-    let mut inquiry = call(&two, hello).await;
-    inquiry.write_u64_le(9).await.unwrap();
-    inquiry.read_u64_le().await.expect("the node's process");
+    let inquiry = call(&two, hello).await;
     assert_eq!(rest(inquiry).await, []);
 }
 

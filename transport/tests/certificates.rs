@@ -2,7 +2,7 @@
 
 use crate::support::certificates::{Age, Authority, dial, show};
 use crate::support::node::{End, arrived, end, local, wait_until};
-use crate::support::raw::{Hello, MESSAGES};
+use crate::support::raw::{HELLO_BYTES, greeting};
 use crate::support::{Seen, file, id};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::SnapshotSending;
@@ -118,18 +118,14 @@ async fn a_dialler_needs_a_certificate_for_the_node_that_it_says_it_is() {
             Some(authority.sign("client", None, Age::Valid)),
         ),
     ];
-    let hello = Hello {
-        minor: 1,
-        from: 1,
-        to: 2,
-        kind: MESSAGES,
-    };
     let address = local(two.port());
     for (count, (what, files)) in (1..).zip(strangers) {
         // The client's end of the handshake may succeed: the other end looks at the certificate after it.
         if let Ok(mut stream) = dial(&address, &authority.path(), files.as_ref()).await {
-            drop(stream.write_all(&hello.encode()).await);
-            drop(stream.read_to_end(&mut Vec::new()).await);
+            drop(stream.write_all(&greeting(1, 2)).await);
+            let mut answer = Vec::new();
+            drop(stream.read_to_end(&mut answer).await);
+            assert!(answer.len() <= HELLO_BYTES, "{what}: the handshake went on");
         }
         let refused = || two.transport.metrics().refused.get() >= count;
         wait_until(what, refused).await;
@@ -137,9 +133,12 @@ async fn a_dialler_needs_a_certificate_for_the_node_that_it_says_it_is() {
     }
     assert!(two.seen.try_recv().is_err(), "the connection has stayed");
 
+    // The node's own process must leave first, or the next one would be refused as its twin.
+    one.transport.shut_down();
+    while two.next() != Seen::Down(id(1)) {}
     let own = authority.node(1);
     let mut stream = dial(&address, &authority.path(), Some(&own)).await.unwrap();
-    stream.write_all(&hello.encode()).await.unwrap();
+    stream.write_all(&greeting(1, 2)).await.unwrap();
     wait_connected(&two, 1);
 }
 

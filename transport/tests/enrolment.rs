@@ -4,7 +4,6 @@ use std::num::NonZeroU64;
 
 use crate::support::certificates::{Age, Authority};
 use crate::support::node::{End, end, local, wait_until};
-use crate::support::raw::{Hello, MESSAGES, call, told};
 use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::enrolment::NotAdmitted::{NotEnrolled, OtherDirectory, OtherIncarnation};
 use multiraft_engine::enrolment::{NotAdmitted, Roster};
@@ -14,7 +13,7 @@ use multiraft_transport::credentials::{Credentials, seat_uri};
 use multiraft_transport::handshake::{accept, connect_for_messages, connect_for_snapshot};
 use multiraft_transport::link::Common;
 use multiraft_transport::{Authentication, Config, Error};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 
 fn roster(directory: u64, listed: &[(u32, u64)]) -> Roster {
@@ -79,43 +78,6 @@ async fn each_end_applies_its_roster_to_messages_and_snapshots() {
                 };
                 assert!(holds, "node {own}, {kind:?}, {case:?}: {results:?}");
             }
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_of_version_2_6_connects_unless_an_enrolled_node_does_not_list_it() {
-    // The hello names incarnation 77.
-    for (roster, is_in) in [
-        (None, true),
-        (Some(roster(5, &[(1, 77)])), true),
-        (Some(roster(5, &[(1, 9)])), false),
-        (Some(roster(5, &[])), false),
-    ] {
-        let two = end(2, |_| {}).await;
-        if let Some(roster) = roster.clone() {
-            two.transport.set_roster(roster);
-        }
-        let hello = Hello {
-            minor: 6,
-            from: 1,
-            to: 2,
-            kind: MESSAGES,
-        };
-        let mut stream = call(&two, hello).await;
-        stream.write_u64_le(5).await.unwrap();
-        assert_ne!(stream.read_u64_le().await.unwrap(), 0, "its process");
-        let addresses = [told(b"127.0.0.1", 1), told(b"", 0)].concat();
-        drop(stream.write_all(&addresses).await); // it may have closed
-        let mut answer = told(b"", 0);
-        let read = tokio::time::timeout(PATIENCE, stream.read_exact(&mut answer)).await;
-        assert_eq!(read.unwrap().is_ok(), is_in, "{roster:?}");
-        if is_in {
-            assert_eq!(answer, told(b"", 0), "no directory precedes its address");
-            assert_eq!(
-                two.next(),
-                Seen::Connection(id(1), ConnectionKind::Messages, Established)
-            );
         }
     }
 }

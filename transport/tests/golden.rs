@@ -1,15 +1,14 @@
-//! The peer protocol against the bytes in `golden/`. A failure means that a cluster of mixed versions would break.
+//! The peer protocol against the bytes in `golden/`. A change of these bytes after a release needs a new protocol version.
 
 use std::time::Duration;
 
 use crate::support::messages::{decode, every_item, frame};
 use crate::support::node::{End, arrived, end, local};
-use crate::support::raw::{Place, rest};
+use crate::support::raw::{IDS, Place, rest};
 use crate::support::{PATIENCE, Seen, described, file, id, install};
 use multiraft_engine::traits::Transport;
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::Config;
-use multiraft_transport::codec::is_known;
 use multiraft_transport::credentials::Credentials;
 use multiraft_transport::handshake::connect_for_messages;
 use multiraft_transport::link::Common;
@@ -22,8 +21,6 @@ const FILES: [&str; 3] = [
     include_str!("golden/messages.txt"),
     include_str!("golden/snapshots.txt"),
 ];
-/// The version that this node speaks.
-const OWN: &str = "2.9";
 
 fn find(name: &str) -> Option<Vec<u8>> {
     let mut lines = FILES.iter().flat_map(|file| file.lines());
@@ -55,11 +52,9 @@ fn name(number: usize, sample: &impl std::fmt::Debug) -> String {
 
 #[test]
 fn each_message_keeps_its_bytes() {
-    let mut known = every_item();
-    known.retain(|item| is_known(&item.message, 5));
     let mut samples = vec![
         ("ping".to_owned(), Vec::new()),
-        ("all-of-2.5".to_owned(), known),
+        ("all".to_owned(), every_item()),
     ];
     let items = every_item().into_iter().enumerate();
     samples.extend(items.map(|(number, item)| (name(number, &item.message), vec![item])));
@@ -134,112 +129,124 @@ async fn hear(stream: &mut TcpStream, name: &str) {
     assert_eq!(bytes, golden(name), "{name}");
 }
 
-/// Plays the handshake of node `played` in this version; the real node is the other one of nodes 1 and 2.
-async fn greet(stream: &mut TcpStream, version: &str, kind: &str, played: u32) {
-    say(stream, &format!("{version}-{kind}-{played}")).await;
-    hear(stream, &format!("{OWN}-{kind}-{}", 3 - played)).await;
-    if version != "2.5" {
-        stream.write_u64_le(5).await.unwrap();
-        if version != "2.6" {
-            stream.write_u64_le(0).await.unwrap();
-        }
-        assert_ne!(stream.read_u64_le().await.unwrap(), 0, "its process");
-        if version != "2.6" {
-            assert_eq!(stream.read_u64_le().await.unwrap(), 0, "no directory");
-        }
-    }
+/// Plays the handshake of node `played` up to the ids; the real node is the other one of nodes 1 and 2.
+async fn greet(stream: &mut TcpStream, kind: &str, played: u32) {
+    say(stream, &format!("{kind}-{played}")).await;
+    hear(stream, &format!("{kind}-{}", 3 - played)).await;
+    stream.write_all(&IDS).await.unwrap();
+    assert_ne!(stream.read_u64_le().await.unwrap(), 0, "its process");
+    assert_eq!(stream.read_u64_le().await.unwrap(), 0, "no directory");
 }
 
 async fn delivers_messages(stream: &mut TcpStream, node: &End) {
-    say(stream, "all-of-2.5").await;
+    say(stream, "all").await;
     loop {
         if let Seen::Messages(envelopes) = node.next() {
             let items: Vec<_> = envelopes.into_iter().map(Into::into).collect();
-            return assert_eq!(frame(&items), golden("all-of-2.5"));
+            return assert_eq!(frame(&items), golden("all"));
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_accepts_each_kind_of_connection_from_each_version() {
-    for version in ["2.5", "2.6", "2.7", "2.8", "2.9"] {
-        let (one, two) = (node(1, PATIENCE).await, node(2, PATIENCE).await);
-        let call = async |node: &End, kind, played| {
-            let mut stream = TcpStream::connect(node.transport.local_addr())
-                .await
-                .unwrap();
-            greet(&mut stream, version, kind, played).await;
-            stream
-        };
-        let mut stream = call(&two, "messages", 1).await;
-        say(&mut stream, "peer-address").await;
-        say(&mut stream, "client-address").await;
-        hear(&mut stream, "client-address").await;
-        delivers_messages(&mut stream, &two).await;
+async fn a_node_accepts_each_kind_of_connection() {
+    let (one, two) = (node(1, PATIENCE).await, node(2, PATIENCE).await);
+    let call = async |node: &End, kind, played| {
+        let mut stream = TcpStream::connect(node.transport.local_addr())
+            .await
+            .unwrap();
+        greet(&mut stream, kind, played).await;
+        stream
+    };
+    let mut stream = call(&two, "messages", 1).await;
+    say(&mut stream, "peer-address").await;
+    say(&mut stream, "client-address").await;
+    hear(&mut stream, "client-address").await;
+    delivers_messages(&mut stream, &two).await;
 
-        let mut stream = call(&one, "snapshots", 2).await;
-        say(&mut stream, "Offer-0").await;
-        hear(&mut stream, "Resume-1").await;
-        say(&mut stream, "Chunk-2").await;
-        hear(&mut stream, "Ack-3").await;
-        hear(&mut stream, "Done-4").await;
-        assert_eq!(one.wait_received(), arrived(1, 2, 1));
+    let mut stream = call(&one, "snapshots", 2).await;
+    say(&mut stream, "Offer-0").await;
+    hear(&mut stream, "Resume-1").await;
+    say(&mut stream, "Chunk-2").await;
+    hear(&mut stream, "Ack-3").await;
+    hear(&mut stream, "Done-4").await;
+    assert_eq!(one.wait_received(), arrived(1, 2, 1));
 
-        let mut stream = call(&one, "introduction", 2).await;
-        say(&mut stream, "peer-address").await;
-        assert_eq!(rest(stream).await, []);
-        assert!(
-            matches!(one.next(), Seen::Connection(node, ..) if node == id(2)),
-            "it dials"
-        );
-    }
+    let mut stream = call(&one, "introduction", 2).await;
+    say(&mut stream, "peer-address").await;
+    assert_eq!(rest(stream).await, []);
+    assert!(
+        matches!(one.next(), Seen::Connection(node, ..) if node == id(2)),
+        "it dials"
+    );
+
+    let mut inquiries = two.transport.inquiries();
+    let mut stream = call(&two, "inquiry", 1).await;
+    say(&mut stream, "inquiry-message").await;
+    let inquiry = inquiries.recv().await.unwrap();
+    assert_eq!(inquiry.question, b"who");
+    inquiry.answer.send(inquiry.question).unwrap();
+    hear(&mut stream, "inquiry-message").await;
+
+    let mut tunnels = two.transport.tunnels();
+    let mut stream = call(&two, "tunnel", 1).await;
+    hear(&mut stream, "tunnel-accepted").await;
+    stream.write_u8(7).await.unwrap();
+    let mut tunnel = tunnels.recv().await.unwrap();
+    assert_eq!(tunnel.stream.read_u8().await.unwrap(), 7);
+
+    let mut stream = call(&two, "discovery", 1).await;
+    say(&mut stream, "peer-address").await;
+    hear(&mut stream, "discovery-response").await;
+
+    // A node that is not enrolled keeps no standby.
+    hear(&mut call(&two, "standby", 1).await, "standby-declined").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_dials_each_kind_of_connection_to_each_version() {
-    for version in ["2.5", "2.6", "2.7", "2.8", "2.9"] {
-        let called = async |node: &End, kind, played| {
-            let place = Place::new().await;
-            node.transport.set_peer(id(played), vec![local(place.port)]);
-            if kind == "snapshots" {
-                node.store.put(1, 7, file(20));
-                node.transport.send_snapshot(install(1, 2, 1, 7));
-            }
-            let call = tokio::time::timeout(PATIENCE, place.listener.accept()).await;
-            let (mut stream, _) = call.unwrap().unwrap();
-            greet(&mut stream, version, kind, played).await;
-            stream
-        };
-        let one = node(1, PATIENCE).await;
-        let mut stream = called(&one, "messages", 2).await;
-        hear(&mut stream, "peer-address").await;
-        hear(&mut stream, "client-address").await;
-        say(&mut stream, "client-address").await;
-        delivers_messages(&mut stream, &one).await;
-        one.transport.shut_down();
+async fn a_node_dials_each_kind_of_connection() {
+    let called = async |node: &End, kind, played| {
+        let place = Place::new().await;
+        node.transport.set_peer(id(played), vec![local(place.port)]);
+        if kind == "snapshots" {
+            node.store.put(1, 7, file(20));
+            node.transport.send_snapshot(install(1, 2, 1, 7));
+        }
+        let call = tokio::time::timeout(PATIENCE, place.listener.accept()).await;
+        let (mut stream, _) = call.unwrap().unwrap();
+        greet(&mut stream, kind, played).await;
+        stream
+    };
+    let one = node(1, PATIENCE).await;
+    let mut stream = called(&one, "messages", 2).await;
+    hear(&mut stream, "peer-address").await;
+    hear(&mut stream, "client-address").await;
+    say(&mut stream, "client-address").await;
+    delivers_messages(&mut stream, &one).await;
+    one.transport.shut_down();
 
-        let two = node(2, PATIENCE).await;
-        let mut stream = called(&two, "snapshots", 1).await;
-        hear(&mut stream, "Offer-0").await;
-        say(&mut stream, "Resume-1").await;
-        hear(&mut stream, "Chunk-2").await;
-        two.transport.shut_down();
+    let two = node(2, PATIENCE).await;
+    let mut stream = called(&two, "snapshots", 1).await;
+    hear(&mut stream, "Offer-0").await;
+    say(&mut stream, "Resume-1").await;
+    hear(&mut stream, "Chunk-2").await;
+    two.transport.shut_down();
 
-        let two = node(2, Duration::ZERO).await;
-        hear(&mut called(&two, "introduction", 1).await, "peer-address").await;
-        two.transport.shut_down();
-    }
+    let two = node(2, Duration::ZERO).await;
+    hear(&mut called(&two, "introduction", 1).await, "peer-address").await;
+    two.transport.shut_down();
 }
 
+/// The hello's layout is the same in all versions, so a recorded hello of any version names its sender.
 #[tokio::test]
-async fn a_newer_major_version_is_refused_with_advice() {
+async fn a_recorded_hello_of_protocol_2_is_refused_with_both_versions() {
     let place = Place::new().await;
     let address = local(place.port);
     let common = Common::new(Config::new(1, id(1), 71), Credentials::None, local(1));
-    let newer = async { say(&mut place.called().await.0, "3.0-messages-2").await };
-    let (result, ()) = tokio::join!(connect_for_messages(&common, id(2), &address), newer);
+    let other = async { say(&mut place.called().await.0, "protocol-2").await };
+    let (result, ()) = tokio::join!(connect_for_messages(&common, id(2), &address), other);
     assert_eq!(
         result.err().unwrap().to_string(),
-        "the peer speaks protocol 3, this node 2: upgrade the node with the lower version"
+        "the peer speaks protocol 2, this node 3: stop all nodes, upgrade them, and start them"
     );
 }

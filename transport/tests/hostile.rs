@@ -5,21 +5,18 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use crate::support::messages::{decode, every_item, frame};
-use crate::support::raw::rest;
+use crate::support::raw::{Hello, MESSAGES, SNAPSHOTS, greet, greeting, rest};
 use crate::support::store::MemoryStore;
 use crate::support::{Observer, PATIENCE, Seen, id};
 use bytes::{BufMut, Bytes, BytesMut};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Term};
+use multiraft_transport::handshake::VERSION;
 use multiraft_transport::{Config, TcpTransport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Handle;
-
-const HELLO_BYTES: usize = 40;
-const MESSAGES: u32 = 1;
-const SNAPSHOTS: u32 = 2;
 
 struct End {
     transport: Arc<TcpTransport>,
@@ -63,9 +60,7 @@ impl End {
     /// What is seen of the connection of a node that says the right hello.
     async fn met(&self, node: u32) -> TcpStream {
         let mut stream = self.call().await;
-        let hello = hello(2, 1, node, 5, MESSAGES);
-        stream.write_all(&hello).await.unwrap();
-        stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
+        greet(&mut stream, node, 5).await.unwrap();
         let up = Seen::Connection(
             id(node),
             ConnectionKind::Messages,
@@ -104,39 +99,37 @@ impl End {
     }
 }
 
-/// A hello as `transport/src/handshake/hello.rs` describes it.
-fn hello(major: u16, cluster: u64, from: u32, to: u32, kind: u32) -> Vec<u8> {
-    let mut out = BytesMut::new();
-    out.put_slice(b"MRFT");
-    out.put_u16_le(major);
-    out.put_u16_le(0);
-    out.put_u64_le(cluster);
-    out.put_u32_le(from);
-    out.put_u32_le(to);
-    out.put_u64_le(77);
-    out.put_u32_le(kind);
-    out.put_u32_le(crc32fast::hash(&out));
-    out.to_vec()
+fn hello(version: u16, cluster: u64, from: u32, to: u32, kind: u32) -> Vec<u8> {
+    Hello { from, to, kind }.encode_as(version, cluster)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_hello_is_refused_and_the_next_good_one_is_served() {
     let five = five(|_| {}).await;
-    let mut torn = hello(2, 1, 2, 5, MESSAGES);
+    let mut torn = hello(VERSION, 1, 2, 5, MESSAGES);
     torn[9] ^= 1;
-    let mut lifeless = hello(2, 1, 2, 5, MESSAGES)[..36].to_vec();
+    let mut lifeless = hello(VERSION, 1, 2, 5, MESSAGES)[..36].to_vec();
     lifeless[24..32].fill(0);
     lifeless.put_u32_le(crc32fast::hash(&lifeless));
     let wrong = [
         ("incarnation 0", lifeless),
-        ("another version", hello(3, 1, 2, 5, MESSAGES)),
-        ("another cluster", hello(2, 9, 2, 5, MESSAGES)),
-        ("meant for another node", hello(2, 1, 2, 6, MESSAGES)),
-        ("no node id", hello(2, 1, 0, 5, MESSAGES)),
-        ("our own id", hello(2, 1, 5, 5, MESSAGES)),
-        ("an id that should be dialled", hello(2, 1, 6, 5, MESSAGES)),
-        ("a kind of connection that is none", hello(2, 1, 2, 5, 5)),
-        ("our own id, with snapshots", hello(2, 1, 5, 5, SNAPSHOTS)),
+        ("another version", hello(VERSION + 1, 1, 2, 5, MESSAGES)),
+        ("another cluster", hello(VERSION, 9, 2, 5, MESSAGES)),
+        ("meant for another node", hello(VERSION, 1, 2, 6, MESSAGES)),
+        ("no node id", hello(VERSION, 1, 0, 5, MESSAGES)),
+        ("our own id", hello(VERSION, 1, 5, 5, MESSAGES)),
+        (
+            "an id that should be dialled",
+            hello(VERSION, 1, 6, 5, MESSAGES),
+        ),
+        (
+            "a kind of connection that is none",
+            hello(VERSION, 1, 2, 5, 8),
+        ),
+        (
+            "our own id, with snapshots",
+            hello(VERSION, 1, 5, 5, SNAPSHOTS),
+        ),
         ("a changed byte", torn),
     ];
     five.refuses_each(wrong).await;
@@ -152,15 +145,17 @@ async fn an_unfinished_hello_is_given_up_and_a_good_one_is_served() {
             b"GET / HTTP/1.1\r\nHost: multiraft\r\n\r\n".to_vec(),
         ),
         ("nothing at all", vec![]),
-        ("half a hello", hello(2, 1, 2, 5, MESSAGES)[..20].to_vec()),
+        (
+            "half a hello",
+            hello(VERSION, 1, 2, 5, MESSAGES)[..20].to_vec(),
+        ),
     ];
     five.refuses_each(unfinished).await;
     // A stalled machine makes a good hello late too.
     let served = async {
         loop {
             let mut stream = five.call().await;
-            let sent = stream.write_all(&hello(2, 1, 2, 5, MESSAGES)).await;
-            if sent.is_ok() && stream.read_exact(&mut [0; HELLO_BYTES]).await.is_ok() {
+            if greet(&mut stream, 2, 5).await.is_ok() {
                 return stream;
             }
         }
@@ -311,10 +306,7 @@ async fn ten_thousand_connections_from_many_addresses_do_not_displace_a_known_pe
         five.wait_refused(100 * u64::from(round) - 7).await;
         drop(previous);
     }
-    slow.write_all(&hello(2, 1, 2, 5, MESSAGES)).await.unwrap();
-    slow.read_exact(&mut [0; HELLO_BYTES])
-        .await
-        .expect("it has kept its place");
+    greet(&mut slow, 2, 5).await.expect("it has kept its place");
 }
 
 /// The header of a frame with this many bytes of blocks.
@@ -390,7 +382,7 @@ async fn only_so_many_peers_connect_that_no_group_names() {
     .await;
     let _held = [five.met(1).await, five.met(2).await];
     let mut third = five.call().await;
-    third.write_all(&hello(2, 1, 3, 5, MESSAGES)).await.unwrap();
+    third.write_all(&greeting(3, 5)).await.unwrap();
     five.wait_refused(1).await;
     five.transport
         .set_peer(id(3), vec![crate::support::node::local(1)]);

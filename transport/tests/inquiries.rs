@@ -6,11 +6,10 @@ use std::num::NonZeroU64;
 use crate::support::certificates::Authority;
 use crate::support::id;
 use crate::support::node::{end, local};
-use crate::support::raw::{Hello, MESSAGES, Place, call, rest};
+use crate::support::raw::{Hello, MESSAGES, rest, say_hello};
 use multiraft_engine::enrolment::Roster;
 use multiraft_transport::inquiry::inquire_at;
 use multiraft_transport::{Authentication, Config, Error, Secret};
-use tokio::io::AsyncWriteExt;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unenrolled_node_identifies_and_asks_an_enrolled_one() {
@@ -60,27 +59,15 @@ async fn each_node_that_cannot_be_asked_is_refused_with_its_reason() {
     let refused = end(3, |_| {}).await;
     let error = identify(refused.port()).await;
     assert!(matches!(error, Error::Banned(3)), "{error}");
-
-    let old = Place::new().await;
-    let answering = async {
-        let (mut stream, hello) = old.called().await;
-        assert_eq!(hello.to, 0);
-        let answer = Hello { to: 2, ..hello }.answer(6);
-        stream.write_all(&answer).await.unwrap();
-        stream
-    };
-    let (error, _open) = tokio::join!(identify(old.port), answering);
-    assert!(error.to_string().contains("knows no directory"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_an_inquiry_may_name_no_receiver() {
+async fn a_connection_for_messages_must_name_its_receiver() {
     let two = end(2, |_| {}).await;
     let hello = Hello {
-        minor: 7,
         from: 1,
         to: 0,
         kind: MESSAGES,
     };
-    assert_eq!(rest(call(&two, hello).await).await, []);
+    assert_eq!(rest(say_hello(&two, hello).await).await, []);
 }

@@ -1,17 +1,18 @@
 //! Nodes that only the one finds which may not dial.
 
-use std::io::ErrorKind;
 use std::time::Duration;
 
+use crate::support::messages::frame;
 use crate::support::node::{End, end, local, wait_until};
-use crate::support::raw::{self, Hello, INTRODUCTION, MESSAGES, Place, call, introduce, rest};
-use crate::support::{Seen, id};
+use crate::support::raw::{self, Hello, INTRODUCTION, MESSAGES, Place, greet, introduce};
+use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, PeerAddress, Transport};
 use multiraft_engine::types::{GroupId, Term};
 use multiraft_transport::{Config, Error, introduce as wire};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::runtime::Handle;
 
 /// Introduces itself as soon as there is no connection, and again soon.
@@ -79,21 +80,20 @@ async fn a_higher_id_is_found_again_wherever_it_comes_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_introduction_disturbs_a_connection_or_is_kept_for_later() {
-    let (one, two) = (end(1, eager).await, end(2, eager).await);
-    one.transport.set_peer(id(2), vec![local(two.port())]);
-    two.transport.set_peer(id(1), vec![local(one.port())]);
-    wait_for(&one, &connection(2, Established));
-    wait_for(&two, &connection(1, Established));
-    let elsewhere = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = elsewhere.local_addr().unwrap().port();
-    introduce(&one, 2, "127.0.0.1", port).await;
-    exchange((1, &one), (2, &two));
-    two.transport.shut_down();
-    wait_for(&one, &connection(2, Broken));
-    wait_for(&one, &connection(2, Failed));
-    elsewhere.set_nonblocking(true).unwrap();
-    let called = elsewhere.accept().map_err(|error| error.kind());
-    assert_eq!(called.err(), Some(ErrorKind::WouldBlock));
+    let one = end(1, |config| config.silence_timeout = PATIENCE).await;
+    let (two, elsewhere) = (Place::new().await, Place::new().await);
+    one.transport.set_peer(id(2), vec![local(two.port)]);
+    let (mut connected, _) = two.answered().await;
+    assert_eq!(one.next(), connection(2, Established));
+    introduce(&one, 2, "127.0.0.1", elsewhere.port).await;
+    let message = frame(&[read_index(2, 1, 5).into()]);
+    connected.write_all(&message).await.unwrap();
+    assert!(matches!(one.next(), Seen::Messages(_)), "it is disturbed");
+    drop(connected);
+    tokio::select! {
+        _ = two.called() => {}
+        _ = elsewhere.called() => panic!("the introduction was kept"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,7 +123,7 @@ async fn what_is_introduced_during_a_call_that_works_is_forgotten() {
     one.transport.set_peer(id(2), vec![local(right.port)]);
     let (mut called, hello) = right.called().await;
     introduce(&one, 2, "127.0.0.1", wrong.port).await;
-    called.write_all(&hello.answer(1)).await.unwrap();
+    hello.answer(&mut called).await;
     assert_eq!(one.next(), connection(2, Established));
     drop(called);
     tokio::select! {
@@ -133,30 +133,23 @@ async fn what_is_introduced_during_a_call_that_works_is_forgotten() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lower_id_without_introductions_is_called_again_and_found_when_it_dials() {
+async fn a_lower_id_is_called_again_until_it_dials() {
     let two = end(2, eager).await;
     let one = Place::new().await;
     two.transport.set_peer(id(1), vec![local(one.port)]);
     drop(one.called().await); // a failure like any other
     let ours = Hello {
-        minor: 9,
         from: 2,
         to: 1,
         kind: INTRODUCTION,
     };
     for _call in 0..2 {
-        let (mut stream, hello) = one.called().await;
-        assert_eq!(hello, ours);
-        stream.write_all(&hello.answer(0)).await.unwrap();
-        assert_eq!(rest(stream).await, [], "it would not be understood");
+        assert_eq!(one.answered().await.1, ours);
     }
-    let hello = Hello {
-        minor: 0,
-        from: 1,
-        to: 2,
-        kind: MESSAGES,
-    };
-    let stream = call(&two, hello).await;
+    let mut stream = TcpStream::connect(two.transport.local_addr())
+        .await
+        .unwrap();
+    greet(&mut stream, 1, 2).await.unwrap();
     let seen = two.next();
     assert_eq!(seen, connection(1, Established), "nothing was seen before");
     drop(stream);

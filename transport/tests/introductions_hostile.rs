@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::support::node::{End, end, local, wait_until};
-use crate::support::raw::{Hello, INTRODUCTION, Place, call, introduce, told};
+use crate::support::raw::{Hello, IDS, INTRODUCTION, Place, call, introduce, say_hello, told};
 use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::traits::ConnectionState::{self, Broken, Established, Failed};
 use multiraft_engine::traits::{ConnectionKind, Transport};
@@ -25,7 +25,6 @@ fn wait_for(one: &End, node: u32, state: ConnectionState) {
 /// The hello of an introduction to node 1.
 fn hello(from: u32) -> Hello {
     Hello {
-        minor: 1,
         from,
         to: 1,
         kind: INTRODUCTION,
@@ -87,9 +86,13 @@ async fn who_may_dial_or_is_nobody_does_not_introduce_itself() {
             to: 5,
             ..hello(from)
         };
-        let mut stream = call(&five, stranger).await;
+        let mut stream = say_hello(&five, stranger).await;
         // Refused already, or not: then it is a good introduction.
-        drop(stream.write_all(&told(b"127.0.0.1", 1)).await);
+        drop(
+            stream
+                .write_all(&[&IDS[..], &told(b"127.0.0.1", 1)].concat())
+                .await,
+        );
         wait_refused(&five, count).await;
         wait_closed(stream, "a lower id").await;
     }
@@ -121,7 +124,7 @@ async fn only_so_many_strangers_are_kept_and_no_trace_of_the_others() {
     // Node 7 is told, node 6 is not found any more: two others have their places.
     one.transport.set_peer(id(7), vec![local(place.port)]);
     let (mut six, hello) = held.remove(0);
-    six.write_all(&hello.answer(1)).await.unwrap();
+    hello.answer(&mut six).await;
     wait_for(&one, 6, Established);
     drop(six);
     wait_for(&one, 6, Broken);

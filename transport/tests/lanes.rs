@@ -2,14 +2,13 @@
 
 use crate::support::messages::frame;
 use crate::support::node::{End, end, local};
-use crate::support::raw::{Hello, MESSAGES, call, told};
+use crate::support::raw::greet;
 use crate::support::{PATIENCE, Seen, id};
 use bytes::Bytes;
-use multiraft_engine::raft::message::{AppendResponse, Envelope, Message};
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::traits::{ConnectionKind, ConnectionState, Transport};
 use multiraft_engine::types::{GroupId, Index, Term};
 use multiraft_transport::frame::{HEADER_BYTES, decode_body, decode_header};
-use multiraft_transport::introduce;
 use multiraft_transport::metrics::label;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -46,78 +45,29 @@ fn is_heartbeat(message: &Message) -> bool {
     matches!(message, Message::Heartbeat { .. })
 }
 
-/// Reads frames up to the one with a heartbeat: the bytes before it, and what it carries.
-async fn read_to_heartbeat(stream: &mut TcpStream) -> (usize, Vec<Message>) {
+/// Reads frames and fragments up to the frame with a heartbeat, and returns the bytes before it.
+async fn read_to_heartbeat(stream: &mut TcpStream) -> usize {
     let mut before = 0;
     loop {
-        let mut header = [0; HEADER_BYTES];
-        stream.read_exact(&mut header).await.unwrap();
-        let header = decode_header(&header).unwrap();
-        let mut body = vec![0; header.meta_bytes + header.block_bytes];
-        stream.read_exact(&mut body).await.unwrap();
-        let bytes = body.len();
-        let items = decode_body(header, body.into()).unwrap();
-        if items.iter().any(|item| is_heartbeat(&item.message)) {
-            let messages = items.into_iter().map(|item| item.message);
-            return (before, messages.collect());
+        let (is_fragment, bytes) = read_piece(stream).await;
+        if !is_fragment && messages_of(&bytes).iter().any(is_heartbeat) {
+            return before;
         }
-        before += bytes;
+        before += bytes.len();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_heartbeat_does_not_wait_behind_a_queue_of_data() {
     let five = end(5, |config| config.silence_timeout = PATIENCE).await;
-    let hello = Hello {
-        minor: 1,
-        from: 1,
-        to: 5,
-        kind: MESSAGES,
-    };
-    let mut slow = call(&five, hello).await;
-    let up = Seen::Connection(
-        id(1),
-        ConnectionKind::Messages,
-        ConnectionState::Established,
-    );
-    assert_eq!(five.next(), up);
+    let mut slow = connect(&five).await;
     let data = (0..60).map(|request| propose(5, 1, request, 1));
     five.transport.send(data.collect());
     five.transport.send(vec![heartbeat(5, 1)]);
     // What the kernel holds is before it, and a frame: far less than the 60 MB that waited.
     let reading = read_to_heartbeat(&mut slow);
-    let (before, _) = tokio::time::timeout(PATIENCE, reading).await.unwrap();
+    let before = tokio::time::timeout(PATIENCE, reading).await.unwrap();
     assert!(before < 30 * VALUE_BYTES, "{before} bytes came first");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_gets_only_what_its_version_knows() {
-    let last = Index(1);
-    let no_room = Message::AppendEntriesResponse(AppendResponse::NoRoom { last });
-    for (minor, is_known) in [(0, false), (1, false), (2, true), (3, true)] {
-        let five = end(5, |_| {}).await;
-        let hello = Hello {
-            minor,
-            from: 1,
-            to: 5,
-            kind: MESSAGES,
-        };
-        let mut one = call(&five, hello).await;
-        if minor >= 2 {
-            one.write_all(&told(b"", 1)).await.unwrap();
-        }
-        if minor >= 3 {
-            one.write_all(&told(b"", 0)).await.unwrap();
-            let clients = introduce::read(&mut one).await.unwrap();
-            assert_eq!(clients.port, 0, "it serves none");
-        }
-        assert!(matches!(five.next(), Seen::Connection(..)));
-        let answer = envelope(5, 1, 1, no_room.clone());
-        five.transport.send(vec![answer, heartbeat(5, 1)]);
-        let reading = read_to_heartbeat(&mut one);
-        let (_, sent) = tokio::time::timeout(PATIENCE, reading).await.unwrap();
-        assert_eq!(sent.contains(&no_room), is_known, "minor version {minor}");
-    }
 }
 
 /// Counts forwarded values until all came; nothing else may be seen.
@@ -157,20 +107,12 @@ async fn large_proposals_of_many_clients_do_not_break_the_connection() {
     assert_eq!(oversized.get_or_create(&label(id(1))).get(), 1);
 }
 
-/// Connects as node 1 of the present version.
-async fn call_with_fragments(five: &End) -> TcpStream {
-    let hello = Hello {
-        minor: 9,
-        from: 1,
-        to: 5,
-        kind: MESSAGES,
-    };
-    let mut stream = call(five, hello).await;
-    let ids = [7_u64.to_le_bytes(), 0_u64.to_le_bytes()].concat();
-    let greeting = [ids, told(b"", 1), told(b"", 0)].concat();
-    stream.write_all(&greeting).await.unwrap();
-    stream.read_exact(&mut [0; 16]).await.unwrap();
-    introduce::read(&mut stream).await.unwrap();
+/// Connects as node 1.
+async fn connect(five: &End) -> TcpStream {
+    let mut stream = TcpStream::connect(five.transport.local_addr())
+        .await
+        .unwrap();
+    greet(&mut stream, 1, 5).await.unwrap();
     assert!(matches!(five.next(), Seen::Connection(..)));
     stream
 }
@@ -208,7 +150,7 @@ fn fragment(bytes: &[u8]) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_heartbeat_overtakes_the_rest_of_one_long_frame() {
     let five = end(5, |config| config.silence_timeout = PATIENCE).await;
-    let mut slow = call_with_fragments(&five).await;
+    let mut slow = connect(&five).await;
     let long = propose(5, 1, 0, 7);
     five.transport.send(vec![long.clone()]);
     let (mut frame, mut is_overtaken): (Vec<u8>, _) = (Vec::new(), false);
@@ -235,7 +177,7 @@ fn decode_whole_length(frame: &[u8]) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fragments_count_as_life_and_frames_between_them_arrive_first() {
     let five = end(5, |config| config.silence_timeout = PATIENCE).await;
-    let mut one = call_with_fragments(&five).await;
+    let mut one = connect(&five).await;
     let (long, short) = (propose(1, 5, 0, 1), heartbeat(1, 5));
     let two_frames = frame(&[long.clone().into()]).repeat(2);
     let (first, rest) = two_frames.split_at(5);

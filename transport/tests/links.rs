@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use crate::support::node::{End, end, local, unobserved, wait_until};
-use crate::support::raw::{Hello, MESSAGES, Place, call, told};
+use crate::support::raw::Place;
 use crate::support::{PATIENCE, Seen, id};
 use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::snapshot::{SnapshotSending, Travelling};
@@ -13,10 +13,7 @@ use multiraft_engine::traits::ConnectionState::{self, Broken, Established};
 use multiraft_engine::traits::{ConnectionKind, PeerAddress, Transport, TransportObserver};
 use multiraft_engine::types::{GroupId, NodeId, Term};
 use multiraft_transport::config::Config;
-use multiraft_transport::frame::{HEADER_BYTES, decode_header};
-use multiraft_transport::introduce;
 use prometheus_client::registry::Registry;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 fn connection(node: u32, state: ConnectionState) -> Seen {
     Seen::Connection(id(node), ConnectionKind::Messages, state)
@@ -128,16 +125,6 @@ impl TransportObserver for Addresses {
     fn on_peer_down(&self, _: NodeId) {}
 }
 
-/// The hello of node 1 to node 2.
-fn hello(minor: u16) -> Hello {
-    Hello {
-        minor,
-        from: 1,
-        to: 2,
-        kind: MESSAGES,
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_has_dialled_is_named_by_where_it_listens() {
     let (one, two) = (end(1, |_| {}).await, end(2, |_| {}).await);
@@ -147,10 +134,6 @@ async fn a_peer_that_has_dialled_is_named_by_where_it_listens() {
     assert_eq!(told.recv_timeout(PATIENCE).unwrap(), local(one.port()));
     one.transport.shut_down();
     assert_eq!(told.recv_timeout(PATIENCE).unwrap(), local(one.port()));
-    // One of an older version does not say it: it is named as the groups here do.
-    two.transport.set_peer(id(1), vec![local(77)]);
-    let _older = call(&two, hello(1)).await;
-    assert_eq!(told.recv_timeout(PATIENCE).unwrap(), local(77));
 }
 
 /// A restarted node names its peers while it loads its groups, before it has an observer.
@@ -189,28 +172,4 @@ async fn both_ends_say_where_they_serve_clients() {
     let known = |end: &End| end.transport.client_addresses();
     assert_eq!(known(&one), BTreeMap::from([(id(2), local(22))]));
     assert_eq!(known(&two), BTreeMap::from([(id(1), local(11))]));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dialler_says_where_it_listens_only_to_who_understands_it() {
-    let one = end(1, |_| {}).await;
-    let two = Place::new().await;
-    one.transport.set_peer(id(2), vec![local(two.port)]);
-    for minor in [0, 1, 2, 3] {
-        let (mut stream, hello) = two.called().await;
-        assert_eq!(hello.minor, 9);
-        stream.write_all(&hello.answer(minor)).await.unwrap();
-        if minor >= 2 {
-            let told = introduce::read(&mut stream).await.unwrap();
-            assert_eq!(told, local(one.port()));
-        }
-        if minor >= 3 {
-            let clients = introduce::read(&mut stream).await.unwrap();
-            assert_eq!(clients.port, 0, "it serves none");
-            stream.write_all(&told(b"", 0)).await.unwrap();
-        }
-        let mut ping = [0; HEADER_BYTES];
-        stream.read_exact(&mut ping).await.unwrap();
-        decode_header(&ping).expect("a frame comes next");
-    }
 }

@@ -23,4 +23,6 @@ mod snapshot_protocol;
 mod snapshot_rules;
 mod snapshots;
 mod snapshots_hostile;
+mod standbys;
 mod support;
+mod versions;

@@ -70,7 +70,7 @@ async fn an_acceptor_has_to_prove_it_too() {
     let (one, place) = (node(1, &[7; 32]).await, Place::new().await);
     one.transport.set_peer(id(2), vec![local(place.port)]);
     let (mut stream, hello) = place.called().await;
-    stream.write_all(&hello.answer(4)).await.unwrap();
+    stream.write_all(&hello.reversed().encode()).await.unwrap();
     stream.write_all(&[5; 32]).await.unwrap();
     let mut proof = [0; 64];
     stream.read_exact(&mut proof).await.unwrap();
@@ -125,7 +125,6 @@ async fn what_somebody_has_overheard_opens_nothing() {
 
     // Nor does a hello without a proof.
     let hello = Hello {
-        minor: 4,
         from: 1,
         to: 2,
         kind: MESSAGES,

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use crate::support::node::{CHUNK, End, arrived, end, local, two_nodes, wait_until};
-use crate::support::raw::rest;
+use crate::support::raw::{self, Hello, Place, SNAPSHOTS, rest};
 use crate::support::{CLOSED_GROUP, PATIENCE, file, id, install};
-use bytes::{BufMut, BytesMut};
 use multiraft_engine::raft::message::Message;
 use multiraft_engine::snapshot::SnapshotSending::{Aborted, Completed, Started};
 use multiraft_engine::traits::Transport;
@@ -14,32 +13,16 @@ use multiraft_transport::Config;
 use multiraft_transport::metrics::PeerLabel;
 use multiraft_transport::snapshot::{Frame, Offer, Refusal, wire};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 
-const HELLO_BYTES: usize = 40;
-
-/// A hello for snapshots, as `transport/src/handshake/hello.rs` describes it.
-fn hello(from: u32, to: u32) -> Vec<u8> {
-    let mut out = BytesMut::new();
-    out.put_slice(b"MRFT");
-    out.put_u16_le(2);
-    out.put_u16_le(0);
-    out.put_u64_le(1);
-    out.put_u32_le(from);
-    out.put_u32_le(to);
-    out.put_u64_le(77);
-    out.put_u32_le(2);
-    out.put_u32_le(crc32fast::hash(&out));
-    out.to_vec()
-}
-
-/// A sender of our own making has said its hello.
+/// A sender of our own making has completed its handshake.
 async fn call(receiver: &End, from: u32) -> TcpStream {
-    let address = receiver.transport.local_addr();
-    let mut stream = TcpStream::connect(address).await.unwrap();
-    stream.write_all(&hello(from, 1)).await.unwrap();
-    stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
-    stream
+    let hello = Hello {
+        from,
+        to: 1,
+        kind: SNAPSHOTS,
+    };
+    raw::call(receiver, hello).await
 }
 
 fn offer(group: u32, bytes: usize) -> Frame {
@@ -63,17 +46,12 @@ async fn a_receiver_that_says_nothing_is_dialled_again_and_given_up_in_the_end()
         config.snapshots.stall_timeout = Duration::from_secs(1);
     };
     let (sender, _) = two_nodes(1, CHUNK, impatient, |_| {}).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    sender.transport.set_peer(id(1), vec![local(port)]);
+    let place = Place::new().await;
+    sender.transport.set_peer(id(1), vec![local(place.port)]);
     sender.transport.send_snapshot(install(1, 2, 1, 7));
     let mut held = Vec::new();
     for _call in 0..2 {
-        let call = tokio::time::timeout(PATIENCE, listener.accept()).await;
-        let (mut stream, _) = call.expect("it dials again").unwrap();
-        stream.read_exact(&mut [0; HELLO_BYTES]).await.unwrap();
-        stream.write_all(&hello(1, 2)).await.unwrap();
-        held.push(stream);
+        held.push(place.answered().await);
     }
     assert_eq!(sender.wait_ended(1), [Aborted]);
 }

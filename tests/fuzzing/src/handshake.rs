@@ -12,7 +12,7 @@ use multiraft_engine::enrolment::Roster;
 use multiraft_engine::traits::PeerAddress;
 use multiraft_engine::types::NodeId;
 use multiraft_transport::credentials::Credentials;
-use multiraft_transport::handshake::{self, HELLO_BYTES, Peer, Purpose};
+use multiraft_transport::handshake::{self, HELLO_BYTES, Peer, Purpose, VERSION};
 use multiraft_transport::link::Common;
 use multiraft_transport::{Config, Secret};
 use tokio::io::AsyncWriteExt;
@@ -34,7 +34,14 @@ const HAS_SECRET: u8 = 2;
 const IS_ENROLLED: u8 = 4;
 const DIRECTORY: u64 = 11;
 const INCARNATION: u64 = 77;
+// The kinds of connection.
+const MESSAGES: u32 = 1;
+const SNAPSHOTS: u32 = 2;
+const INTRODUCTION: u32 = 3;
 const INQUIRY: u32 = 4;
+const TUNNEL: u32 = 5;
+const DISCOVERY: u32 = 6;
+const STANDBY: u32 = 7;
 /// A socket takes so many bytes without a reader.
 const MOST_BYTES: usize = 4096;
 
@@ -50,27 +57,26 @@ pub fn handshake(data: &[u8]) {
     }
 }
 
-/// Honest peers of each kind and version, at a node without a secret, at one with a secret, and at an enrolled one.
+/// Honest peers of each kind, at a node without a secret, at one with a secret, and at an enrolled one.
 pub fn handshake_seeds() -> Vec<Vec<u8>> {
     let piece = |bytes: &[u8], is_sealed: bool| {
         let head = [u8::try_from(bytes.len()).unwrap(), is_sealed.into()];
         [&head, bytes].concat()
     };
     let address = piece(b"\x4d\x1d\x09\x00localhost", true);
-    let seed = |(flags, minor, from, kind): (u8, u16, u32, u32)| {
+    let seed = |(flags, from, kind): (u8, u32, u32)| {
         let hello = [
-            &b"MRFT\x02\x00"[..],
-            &minor.to_le_bytes(),
+            &b"MRFT"[..],
+            &VERSION.to_le_bytes(),
+            &[0; 2],
             &CLUSTER.to_le_bytes(),
             &from.to_le_bytes(),
             &OWN.to_le_bytes(),
             &INCARNATION.to_le_bytes(),
             &kind.to_le_bytes(),
         ];
-        let process = PROCESS.to_le_bytes();
-        let process = piece(if minor >= 6 { &process } else { &[] }, false);
-        let directory = DIRECTORY.to_le_bytes();
-        let directory = piece(if minor >= 7 { &directory } else { &[] }, false);
+        let process = piece(&PROCESS.to_le_bytes(), false);
+        let directory = piece(&DIRECTORY.to_le_bytes(), false);
         let hello = piece(&hello.concat(), true);
         [
             &[flags][..],
@@ -82,22 +88,20 @@ pub fn handshake_seeds() -> Vec<Vec<u8>> {
         .concat()
     };
     let peers = [
-        (0, 0, CONNECTED, 1),
-        (0, 6, CONNECTED, 1),
-        (0, 6, DIALLED, 2),
-        (0, 6, DIALLED, 3),
-        (0, 6, DIALLED, 4),
-        (DIALS, 2, DIALLED, 1),
-        (DIALS, 6, DIALLED, 1),
-        (0, 7, CONNECTED, 1),
-        (DIALS, 7, DIALLED, 1),
-        (IS_ENROLLED, 6, CONNECTED, 1),
-        (IS_ENROLLED, 7, CONNECTED, 1),
-        (IS_ENROLLED, 7, DIALLED, 2),
-        (IS_ENROLLED, 6, DIALLED, INQUIRY),
-        (IS_ENROLLED | DIALS, 7, DIALLED, 1),
-        (HAS_SECRET, 6, CONNECTED, 1 | 1 << 31),
-        (HAS_SECRET | DIALS, 6, DIALLED, 1 | 1 << 31),
+        (0, CONNECTED, MESSAGES),
+        (0, DIALLED, SNAPSHOTS),
+        (0, DIALLED, INTRODUCTION),
+        (0, DIALLED, INQUIRY),
+        (0, DIALLED, TUNNEL),
+        (0, DIALLED, DISCOVERY),
+        (0, DIALLED, STANDBY),
+        (DIALS, DIALLED, MESSAGES),
+        (IS_ENROLLED, CONNECTED, MESSAGES),
+        (IS_ENROLLED, DIALLED, SNAPSHOTS),
+        (IS_ENROLLED, DIALLED, INQUIRY),
+        (IS_ENROLLED | DIALS, DIALLED, MESSAGES),
+        (HAS_SECRET, CONNECTED, MESSAGES | 1 << 31),
+        (HAS_SECRET | DIALS, DIALLED, MESSAGES | 1 << 31),
     ];
     peers.map(seed).into()
 }
@@ -139,7 +143,7 @@ async fn is_let_in(listener: &TcpListener, flags: u8, said: &[u8]) -> bool {
     };
     assert_eq!(flags & HAS_SECRET, 0, "a peer is in without the secret");
     check_peer(said, node, &peer);
-    if flags & IS_ENROLLED != 0 && !is_inquiry(said) {
+    if flags & IS_ENROLLED != 0 && [MESSAGES, SNAPSHOTS, INTRODUCTION].contains(&kind(said)) {
         check_enrolment(said, node, &peer);
     }
     true
@@ -181,13 +185,14 @@ async fn accept(listener: &TcpListener, common: &Common) -> Option<(NodeId, Peer
     match &accepted.purpose {
         Purpose::Messages(address) => {
             assert!(node < OWN, "the higher id has dialled");
-            address.iter().for_each(check_address);
+            check_address(address);
         }
         Purpose::Introduction(address) => {
             assert!(node > OWN, "the lower id has introduced itself");
             check_address(address);
         }
-        Purpose::Snapshots | Purpose::Inquiry => {}
+        Purpose::Discovery(address) => check_address(address),
+        Purpose::Snapshots | Purpose::Inquiry | Purpose::Tunnel | Purpose::Standby => {}
     }
     Some((accepted.node, accepted.peer))
 }
@@ -195,11 +200,12 @@ async fn accept(listener: &TcpListener, common: &Common) -> Option<(NodeId, Peer
 fn check_peer(said: &[u8], node: NodeId, peer: &Peer) {
     let (hello, checksum) = said[..HELLO_BYTES].split_at(HELLO_BYTES - 4);
     assert_eq!(checksum, crc32fast::hash(hello).to_le_bytes());
-    let is_for_anybody = is_inquiry(said) && hello[20..24] == [0; 4];
+    let is_for_anybody = [INQUIRY, DISCOVERY].contains(&kind(said)) && hello[20..24] == [0; 4];
     let to = if is_for_anybody { 0 } else { OWN };
     let expected = [
-        &b"MRFT\x02\x00"[..],
-        &peer.minor.to_le_bytes(),
+        &b"MRFT"[..],
+        &VERSION.to_le_bytes(),
+        &hello[6..8], // unused
         &CLUSTER.to_le_bytes(),
         &node.get().to_le_bytes(),
         &to.to_le_bytes(),
@@ -208,21 +214,23 @@ fn check_peer(said: &[u8], node: NodeId, peer: &Peer) {
     assert!(hello.starts_with(&expected.concat()), "{node}: {peer:?}");
     assert!(![OWN, REFUSED].contains(&node.get()), "node {node} is in");
     assert_ne!(peer.incarnation, 0);
-    if let Some(process) = peer.process.filter(|_| node.get() == CONNECTED) {
-        assert_eq!(process.get(), PROCESS, "a second process of a node is in");
+    if node.get() == CONNECTED {
+        assert_eq!(
+            peer.process.get(),
+            PROCESS,
+            "a second process of a node is in"
+        );
     }
     peer.client_address.iter().for_each(check_address);
 }
 
-fn is_inquiry(said: &[u8]) -> bool {
-    said[32..36] == INQUIRY.to_le_bytes()
+fn kind(said: &[u8]) -> u32 {
+    u32::from_le_bytes(said[32..36].try_into().unwrap())
 }
 
 /// An enrolled node lets in a peer that it lists with this incarnation, or an unlisted one that names its directory.
 fn check_enrolment(said: &[u8], node: NodeId, peer: &Peer) {
-    let named = said.get(HELLO_BYTES + 8..).and_then(<[u8]>::first_chunk);
-    let named = named.filter(|_| peer.minor >= 7);
-    let directory = named.map_or(0, |bytes| u64::from_le_bytes(*bytes));
+    let directory = u64::from_le_bytes(*said[HELLO_BYTES + 8..].first_chunk().unwrap());
     if node.get() == CONNECTED {
         assert_eq!(peer.incarnation, INCARNATION, "another disk is in");
         assert!([0, DIRECTORY].contains(&directory), "directory {directory}");

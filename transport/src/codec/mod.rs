@@ -7,7 +7,7 @@
 //!
 //! The sender and the receiver are not encoded, because they are the two ends of the connection.
 //!
-//! This file has the kinds of message, and the protocol version that each one needs. The submodules are:
+//! This file has the kinds of message. The submodules are:
 //! - `encode` and `decode`, which handle whole messages.
 //! - `refusals`, which has the codes for refused proposals and join requests.
 //! - `fields`, which handles integers, flags, counts and byte strings.
@@ -24,7 +24,7 @@ mod encode;
 mod fields;
 mod refusals;
 
-use multiraft_engine::raft::message::{AppendResponse, Envelope, JoinRefusal, Message};
+use multiraft_engine::raft::message::{Envelope, Message};
 use multiraft_engine::types::{GroupId, Term};
 
 pub use decode::decode;
@@ -69,17 +69,6 @@ pub struct Item {
     pub message: Message,
 }
 
-/// The first minor protocol version in which a follower reports a full disk. Version 2.4, for example, has the minor version 4.
-const NO_SPACE_SINCE_MINOR: u16 = 2;
-/// The first minor version in which an idle group may quiesce, that is, pause its heartbeats (`Message::Rest`). A follower with an
-/// older version still expects heartbeats, and may start an election.
-const QUIESCE_SINCE_MINOR: u16 = 4;
-/// The first minor version in which a group's preferred leader requests a leadership transfer.
-const WANT_LEADERSHIP_SINCE_MINOR: u16 = 5;
-/// The first minor version in which a join request is refused for lack of an invitation. A joining node with an older version gets no
-/// response, and times out.
-const NOT_INVITED_SINCE_MINOR: u16 = 6;
-
 impl From<Envelope> for Item {
     fn from(envelope: Envelope) -> Self {
         Self {
@@ -88,21 +77,6 @@ impl From<Envelope> for Item {
             message: envelope.message,
         }
     }
-}
-
-/// Whether a peer with this minor protocol version can decode a message.
-///
-/// A message that the peer cannot decode must not be sent, because the peer would close the connection that all groups share.
-/// Dropping it is safe: a leader that gets no response retries after a heartbeat.
-pub fn is_known(message: &Message, minor: u16) -> bool {
-    let since = match message {
-        Message::AppendEntriesResponse(AppendResponse::NoRoom { .. }) => NO_SPACE_SINCE_MINOR,
-        Message::Rest { .. } => QUIESCE_SINCE_MINOR,
-        Message::WantLeadership => WANT_LEADERSHIP_SINCE_MINOR,
-        Message::JoinRefused(JoinRefusal::NotInvited) => NOT_INVITED_SINCE_MINOR,
-        _ => 0, // every version knows the other messages
-    };
-    minor >= since
 }
 
 /// Returns the approximate size of a message in bytes, including its blocks. The queue limits count this size.

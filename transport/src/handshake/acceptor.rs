@@ -8,8 +8,6 @@
 //! 4. The ends exchange their random process ids, which reveal a *twin*: a second process under the same node id. They also exchange
 //!    the ids of their *directories*. A directory is a cluster's optional registry of nodes, and a node in it is *enrolled*.
 //! 5. The dialler sends its own address, and the ends exchange their addresses for clients. This depends on the kind of connection.
-//!
-//! A dialler with an older minor version omits steps 4 and 5, or parts of them.
 
 use std::num::NonZeroU64;
 
@@ -22,10 +20,7 @@ use super::hello::{Hello, check_hello, check_secrets, encode, own_hello, read};
 use super::peer_data::{
     read_address, read_directory, send_client_address, send_process_and_directory,
 };
-use super::{
-    ADDRESS_SINCE_MINOR, ANY_NODE, Accepted, CLIENT_ADDRESS_SINCE_MINOR, INQUIRY, INTRODUCTION,
-    MESSAGES, PROCESS_SINCE_MINOR, Purpose, REFUSED_AS_TWIN, SNAPSHOTS,
-};
+use super::{ANY_NODE, Accepted, Kind, Peer, Purpose, REFUSED_AS_TWIN};
 use crate::config::Config;
 use crate::credentials::Credentials;
 use crate::error::Error;
@@ -83,7 +78,7 @@ pub(crate) async fn respond(
     } else {
         stream.writer.send(&our_hello).await?;
     }
-    check_hello(config, theirs)?;
+    let kind = check_hello(common, &stream, theirs)?;
     // The incarnation is the random id of a node's data on disk.
     let is_from_self = theirs.from == ours.from && theirs.incarnation == ours.incarnation;
     if is_from_self && theirs.to == ANY_NODE {
@@ -91,76 +86,79 @@ pub(crate) async fn respond(
         // the hello above, so the connection just ends.
         return Err(Error::Closed);
     }
-    let node = check_dialler(config, theirs)?;
+    let node = check_dialler(config, theirs.from, kind)?;
     common.admission.check_not_refused(node)?;
     stream.check_identity(config.cluster_id, node)?;
     check_secrets(ours, theirs)?;
     if let Some(secret) = credentials.secret() {
         prove_as_acceptor(&mut stream, secret, [encode(theirs), our_hello], challenge).await?;
     }
-    let (mut peer_info, mut directory) = (theirs.to_peer_info(), None);
-    if theirs.minor >= PROCESS_SINCE_MINOR {
-        let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
-        peer_info.process = Some(process.ok_or(Error::Malformed("process 0"))?);
-        directory = read_directory(&mut stream, &peer_info).await?;
-        // A process may replace its own connection. Another process with the same node id is a twin, and is refused.
-        if connected_process(node).is_some_and(|existing| Some(existing) != process) {
-            common.metrics.duplicates.inc();
-            stream.writer.send(&REFUSED_AS_TWIN.to_le_bytes()).await?;
-            return Err(Error::Duplicate(node));
-        }
-        send_process_and_directory(&mut stream, common, &peer_info).await?;
+    common.admission.other_versions.forget(theirs);
+    let process = NonZeroU64::new(stream.reader.read_u64_le().await?);
+    let process = process.ok_or(Error::Malformed("process 0"))?;
+    let directory = read_directory(&mut stream).await?;
+    // A process may replace its own connection. Another process with the same node id is a twin, and is refused.
+    if connected_process(node).is_some_and(|existing| existing != process) {
+        common.metrics.duplicates.inc();
+        stream.writer.send(&REFUSED_AS_TWIN.to_le_bytes()).await?;
+        return Err(Error::Duplicate(node));
     }
-    // An enrolled node refuses diallers that its directory does not admit. An inquiry, a single request outside Raft, is exempt.
-    if theirs.kind != INQUIRY {
+    send_process_and_directory(&mut stream, common).await?;
+    if kind.needs_enrolment() {
         common
             .admission
-            .check_enrolment(node, peer_info.incarnation, directory)?;
+            .check_enrolment(node, theirs.incarnation, directory)?;
     }
     common.admission.on_authenticated(node, stream.remote);
-    let purpose = read_purpose(&mut stream, theirs).await?;
-    if theirs.kind == MESSAGES && theirs.minor >= CLIENT_ADDRESS_SINCE_MINOR {
-        peer_info.client_address = read_address(&mut stream).await?;
+    let purpose = read_purpose(&mut stream, kind).await?;
+    let mut client_address = None;
+    if kind == Kind::Messages {
+        client_address = read_address(&mut stream).await?;
         send_client_address(&mut stream, config).await?;
     }
     // The peer may have been banned, or its certificate revoked, during the handshake.
     common.admission.verify(credentials, node, &stream.chain)?;
-    if let Purpose::Messages(Some(address)) | Purpose::Introduction(address) = &purpose {
+    if let Purpose::Messages(address) | Purpose::Introduction(address) = &purpose {
         common.admission.address_book.on_announced(node, address); // the address book keeps the address for later dials
     }
     let accepted = Accepted {
         node,
-        peer: peer_info,
+        peer: Peer {
+            incarnation: theirs.incarnation,
+            client_address,
+            process,
+        },
         purpose,
     };
     Ok((stream, accepted))
 }
 
 /// Returns the purpose of a connection, and reads the dialler's address if that kind of connection has one.
-async fn read_purpose(stream: &mut Stream, theirs: Hello) -> Result<Purpose, Error> {
-    Ok(match theirs.kind {
-        MESSAGES if theirs.minor >= ADDRESS_SINCE_MINOR => {
-            Purpose::Messages(Some(read_dialler_address(stream).await?))
-        }
-        MESSAGES => Purpose::Messages(None),
-        SNAPSHOTS => Purpose::Snapshots,
-        INQUIRY => Purpose::Inquiry,
-        INTRODUCTION => Purpose::Introduction(read_dialler_address(stream).await?),
-        _ => return Err(Error::Malformed("an unknown kind of connection")),
+async fn read_purpose(stream: &mut Stream, kind: Kind) -> Result<Purpose, Error> {
+    Ok(match kind {
+        Kind::Messages => Purpose::Messages(read_dialler_address(stream).await?),
+        Kind::Snapshots => Purpose::Snapshots,
+        Kind::Introduction => Purpose::Introduction(read_dialler_address(stream).await?),
+        Kind::Inquiry => Purpose::Inquiry,
+        Kind::Tunnel => Purpose::Tunnel,
+        Kind::Discovery => Purpose::Discovery(read_dialler_address(stream).await?),
+        Kind::Standby => Purpose::Standby,
     })
 }
 
 /// Returns the dialler's node id, if that node may dial this kind of connection.
 ///
 /// Of two nodes, only the lower id dials for Raft messages. The higher id may send an *introduction*, which asks the lower id to dial.
-fn check_dialler(config: &Config, theirs: Hello) -> Result<NodeId, Error> {
+fn check_dialler(config: &Config, from: u32, kind: Kind) -> Result<NodeId, Error> {
     let own = config.node.get();
-    let may_dial = match theirs.kind {
-        MESSAGES => theirs.from < own,
-        INTRODUCTION => theirs.from > own,
-        _ => theirs.from != own,
+    let may_dial = match kind {
+        Kind::Messages => from < own,
+        Kind::Introduction => from > own,
+        Kind::Snapshots | Kind::Inquiry | Kind::Tunnel | Kind::Discovery | Kind::Standby => {
+            from != own
+        }
     };
-    let node = NodeId::new(theirs.from).filter(|_| may_dial);
+    let node = NodeId::new(from).filter(|_| may_dial);
     node.ok_or(Error::Refused(
         "of two nodes the lower id dials for messages, the higher introduces itself, nobody dials \
          itself, and ids start at 1",
@@ -170,5 +168,5 @@ fn check_dialler(config: &Config, theirs: Hello) -> Result<NodeId, Error> {
 /// Reads the dialler's own address. Port 0, which means no address, is an error here.
 async fn read_dialler_address(stream: &mut Stream) -> Result<PeerAddress, Error> {
     let address = read_address(stream).await?;
-    address.ok_or(Error::Malformed("port 0 in an introduction"))
+    address.ok_or(Error::Malformed("port 0 in the dialler's address"))
 }

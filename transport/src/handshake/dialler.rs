@@ -1,6 +1,6 @@
 //! The side of the handshake that connects (the *dialler*). The other side is the *acceptor*.
 //!
-//! Each kind of connection has a `connect_*` function, and all of them end in `run_as_dialler`, which has these steps:
+//! All `connect_*` functions end in `run_as_dialler`, which has these steps:
 //!
 //! 1. Both ends send a *hello*. It has the node id, the kind of connection, and the protocol version. It also has the node's
 //!    *incarnation*, the random id of its data on disk.
@@ -8,8 +8,6 @@
 //! 3. Both ends send a random process id. It reveals a *twin*: another process that runs under the same node id.
 //! 4. Both ends send the id of their *directory*, which is the cluster's registry of nodes. A node in that registry is *enrolled*,
 //!    and the *roster* is the list of enrolled nodes.
-//!
-//! A peer with an older minor version lacks some features. Each `*_SINCE_MINOR` constant is the first minor version with one feature.
 
 use std::num::NonZeroU64;
 
@@ -21,11 +19,7 @@ use super::hello::{Hello, check_hello, check_secrets, encode, own_hello, read};
 use super::peer_data::{
     read_address, read_directory, send_client_address, send_process_and_directory,
 };
-use super::{
-    ADDRESS_SINCE_MINOR, ANY_NODE, CLIENT_ADDRESS_SINCE_MINOR, DIRECTORY_SINCE_MINOR,
-    INQUIRIES_SINCE_MINOR, INQUIRY, INTRODUCTION, INTRODUCTIONS_SINCE_MINOR, MESSAGES,
-    PROCESS_SINCE_MINOR, Peer, SNAPSHOTS,
-};
+use super::{ANY_NODE, Kind, Peer};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::introduce;
@@ -41,15 +35,10 @@ pub async fn connect_for_messages(
     address: &PeerAddress,
 ) -> Result<(Stream, Peer), Error> {
     let connecting = async {
-        let (mut stream, mut peer_info) = dial(common, peer, address, MESSAGES).await?;
-        if peer_info.minor >= ADDRESS_SINCE_MINOR {
-            let own_address = introduce::encode(&common.own);
-            stream.writer.send(&own_address).await?;
-        }
-        if peer_info.minor >= CLIENT_ADDRESS_SINCE_MINOR {
-            send_client_address(&mut stream, &common.config).await?;
-            peer_info.client_address = read_address(&mut stream).await?;
-        }
+        let (mut stream, mut peer_info) = dial(common, peer, address, Kind::Messages).await?;
+        stream.writer.send(&introduce::encode(&common.own)).await?;
+        send_client_address(&mut stream, &common.config).await?;
+        peer_info.client_address = read_address(&mut stream).await?;
         // The peer may have been banned, or its certificate revoked, during the handshake.
         common
             .admission
@@ -66,59 +55,43 @@ pub async fn connect_for_snapshot(
     peer: NodeId,
     address: &PeerAddress,
 ) -> Result<Stream, Error> {
-    let connecting = dial(common, peer, address, SNAPSHOTS);
+    let connecting = dial(common, peer, address, Kind::Snapshots);
     let result = tokio::time::timeout(common.config.handshake_timeout, connecting).await;
     let (stream, _) = result.unwrap_or(Err(Error::Silent))?;
     Ok(stream)
 }
 
-/// Opens a connection for an *introduction*, which asks the peer to dial this node. The caller must then send this node's address, and
-/// must apply a timeout.
-pub(crate) async fn connect_to_introduce(
+/// Opens a connection to a peer by any available route. The caller must send this node's address if the kind has one, and must apply
+/// a timeout.
+pub(crate) async fn connect_to_peer(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
+    kind: Kind,
 ) -> Result<Stream, Error> {
-    let (stream, peer_info) = dial(common, peer, address, INTRODUCTION).await?;
-    if peer_info.minor < INTRODUCTIONS_SINCE_MINOR {
-        return Err(Error::Refused("its version knows no introductions"));
-    }
+    let (stream, _) = dial(common, peer, address, kind).await?;
     Ok(stream)
 }
 
-/// Opens a connection for an *inquiry*: one request and its response, outside Raft. The caller must apply a timeout.
-pub(crate) async fn connect_to_inquire(
+/// Like [`connect_to_peer`], but dials only `address`.
+pub(crate) async fn connect_directly(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
+    kind: Kind,
 ) -> Result<Stream, Error> {
-    let (stream, peer_info) = dial(common, peer, address, INQUIRY).await?;
-    (peer_info.minor >= INQUIRIES_SINCE_MINOR)
-        .then_some(stream)
-        .ok_or(Error::Refused("its version knows no inquiries"))
+    common.admission.check_not_refused(peer)?;
+    let (stream, ..) = dial_address(common, Some(peer), address, kind).await?;
+    Ok(stream)
 }
 
-/// Opens a connection for an inquiry to whichever node listens at `address`, and also returns that node's id and data. The caller
-/// must apply a timeout.
+/// Opens a connection to whichever node listens at `address`, and also returns that node's id and data. The caller must apply a timeout.
 pub(crate) async fn connect_to_any(
     common: &Common,
     address: &PeerAddress,
+    kind: Kind,
 ) -> Result<(Stream, NodeId, Peer), Error> {
-    dial_address(common, None, address, INQUIRY).await
-}
-
-/// Opens a [standby connection](crate::standby): an idle connection that the peer uses if it cannot dial this node. The connection
-/// starts as an inquiry, in which the caller offers it to the peer.
-///
-/// The caller must apply a timeout.
-pub(crate) async fn connect_for_standby(
-    common: &Common,
-    peer: NodeId,
-    address: &PeerAddress,
-) -> Result<Stream, Error> {
-    common.admission.check_not_refused(peer)?;
-    let (stream, ..) = dial_address(common, Some(peer), address, INQUIRY).await?;
-    Ok(stream)
+    dial_address(common, None, address, kind).await
 }
 
 /// Connects to a peer by any available route, and runs the dialler's side of the handshake.
@@ -129,7 +102,7 @@ async fn dial(
     common: &Common,
     peer: NodeId,
     address: &PeerAddress,
-    kind: u32,
+    kind: Kind,
 ) -> Result<(Stream, Peer), Error> {
     common.admission.check_not_refused(peer)?;
     let book = &common.admission.address_book;
@@ -162,7 +135,7 @@ async fn dial_address(
     common: &Common,
     expected: Option<NodeId>,
     address: &PeerAddress,
-    kind: u32,
+    kind: Kind,
 ) -> Result<(Stream, NodeId, Peer), Error> {
     let connect = |credentials: Credentials| {
         Box::pin(async move {
@@ -184,7 +157,7 @@ async fn run_as_dialler(
     common: &Common,
     expected: Option<NodeId>,
     mut stream: Stream,
-    kind: u32,
+    kind: Kind,
 ) -> Result<(Stream, NodeId, Peer), Error> {
     let Common {
         config,
@@ -194,10 +167,10 @@ async fn run_as_dialler(
     if let Some(peer) = expected {
         stream.check_identity(config.cluster_id, peer)?; // checks the TLS certificate
     }
-    let ours = own_hello(common, expected.map_or(ANY_NODE, NodeId::get), kind);
+    let ours = own_hello(common, expected.map_or(ANY_NODE, NodeId::get), kind as u32);
     stream.writer.send(&encode(ours)).await?;
     let theirs = read(&mut stream).await?;
-    check_hello(config, theirs)?;
+    let their_kind = check_hello(common, &stream, theirs)?;
     let peer = match (expected, NodeId::new(theirs.from)) {
         (Some(peer), found) if found == Some(peer) => peer,
         (None, Some(peer)) => {
@@ -211,25 +184,28 @@ async fn run_as_dialler(
             });
         }
     };
-    if theirs.kind != ours.kind {
+    if their_kind != kind {
         return Err(Error::Malformed("an answer for another kind of connection"));
     }
     check_secrets(ours, theirs)?;
     if let Some(secret) = credentials.secret() {
         prove_as_dialler(&mut stream, secret, [encode(ours), encode(theirs)]).await?;
     }
-    let mut peer_info = theirs.to_peer_info();
-    if peer_info.minor >= PROCESS_SINCE_MINOR {
-        send_process_and_directory(&mut stream, common, &peer_info).await?;
-        peer_info.process = Some(read_acceptor_process(&mut stream, common).await?);
-    }
-    let directory = read_directory(&mut stream, &peer_info).await?;
-    if kind != INQUIRY {
+    common.admission.other_versions.forget(theirs);
+    send_process_and_directory(&mut stream, common).await?;
+    let process = read_acceptor_process(&mut stream, common).await?;
+    let directory = read_directory(&mut stream).await?;
+    if kind.needs_enrolment() {
         common
             .admission
-            .check_enrolment(peer, peer_info.incarnation, directory)?;
+            .check_enrolment(peer, theirs.incarnation, directory)?;
     }
     common.admission.on_authenticated(peer, stream.remote);
+    let peer_info = Peer {
+        incarnation: theirs.incarnation,
+        client_address: None,
+        process,
+    };
     Ok((stream, peer, peer_info))
 }
 
@@ -248,11 +224,6 @@ fn check_discovered_peer(
             common.admission.twin.on_twin_reached();
         }
         return Err(Error::Duplicate(peer));
-    }
-    // This node's hello is addressed to `ANY_NODE`, which an acceptor understands only from `DIRECTORY_SINCE_MINOR` on. An older
-    // acceptor refuses that hello.
-    if theirs.minor < DIRECTORY_SINCE_MINOR {
-        return Err(Error::Refused("its version knows no directory"));
     }
     common.admission.check_not_refused(peer)?;
     stream.check_identity(config.cluster_id, peer)?;

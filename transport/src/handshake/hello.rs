@@ -1,19 +1,18 @@
 //! The *hello*, which is the first message of each end of a connection: its encoding, and the checks that both ends apply to it.
 //!
 //! ```text
-//! hello: "MRFT" | u16 major | u16 minor | u64 cluster | u32 from | u32 to | u64 incarnation
-//!        | u32 kind: 1 messages, 2 snapshots, 3 introduction, 4 inquiry | u32 crc32
+//! hello: "MRFT" | u16 version | u16 unused | u64 cluster | u32 from | u32 to | u64 incarnation
+//!        | u32 kind | u32 crc32
 //! ```
-//! All integers are little-endian. `major` and `minor` are the protocol version, and `from` and `to` are node ids. The *incarnation* is
-//! the random id of the sender's data on disk. It changes if the disk is wiped.
+//! All integers are little-endian. `from` and `to` are node ids. The *incarnation* is the random id of the sender's data on disk. It
+//! changes if the disk is wiped. `kind` is the code of a [`Kind`], and its highest bit is a separate flag, `HAS_SECRET`.
 //!
-//! `kind` is the connection's purpose. An *introduction* asks the peer to dial back, and an *inquiry* is one request with its response.
-//! The highest bit of `kind` is a separate flag, `HAS_SECRET`.
+//! This layout is the same in every version of the protocol, so that two nodes that refuse each other can name both versions.
 
 use bytes::{Buf, BufMut};
 use tokio::io::AsyncReadExt;
 
-use super::{ANY_NODE, INQUIRY, MAJOR, MINOR, Peer};
+use super::{ANY_NODE, Kind, VERSION};
 use crate::config::Config;
 use crate::error::Error;
 use crate::link::Common;
@@ -30,26 +29,14 @@ pub const HELLO_BYTES: usize = 40;
 /// The first message of each end. The module's documentation has its layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Hello {
-    major: u16,
-    pub(super) minor: u16,
-    cluster_id: u64,
+    pub(super) version: u16,
+    pub(super) cluster_id: u64,
     pub(super) from: u32,
     pub(super) to: u32,
     pub(super) incarnation: u64,
+    /// The undecoded kind, because a hello of another version may have an unknown one.
     pub(super) kind: u32,
     pub(super) has_secret: bool,
-}
-
-impl Hello {
-    /// Returns the sender's data from this hello. Later steps of the handshake fill in the fields that are `None`.
-    pub(super) fn to_peer_info(self) -> Peer {
-        Peer {
-            incarnation: self.incarnation,
-            minor: self.minor,
-            client_address: None,
-            process: None,
-        }
-    }
 }
 
 pub(super) fn own_hello(common: &Common, to: u32, kind: u32) -> Hello {
@@ -60,8 +47,7 @@ pub(super) fn own_hello(common: &Common, to: u32, kind: u32) -> Hello {
         ..
     } = common.config;
     Hello {
-        major: MAJOR,
-        minor: MINOR,
+        version: VERSION,
         cluster_id,
         from: node.get(),
         to,
@@ -71,14 +57,13 @@ pub(super) fn own_hello(common: &Common, to: u32, kind: u32) -> Hello {
     }
 }
 
-/// Checks the version, cluster, incarnation and receiver in a peer's hello.
-pub(super) fn check_hello(config: &Config, theirs: Hello) -> Result<(), Error> {
-    if theirs.major != MAJOR {
-        return Err(Error::Version {
-            theirs: theirs.major,
-            ours: MAJOR,
-        });
-    }
+/// Checks the version, cluster, incarnation, kind and receiver in the hello that a peer has sent on `stream`. Returns the kind.
+pub(super) fn check_hello(common: &Common, stream: &Stream, theirs: Hello) -> Result<Kind, Error> {
+    let config = &common.config;
+    common
+        .admission
+        .other_versions
+        .check(theirs, stream.remote)?;
     if theirs.cluster_id != config.cluster_id {
         return Err(Error::Cluster {
             theirs: theirs.cluster_id,
@@ -89,14 +74,15 @@ pub(super) fn check_hello(config: &Config, theirs: Hello) -> Result<(), Error> {
     if theirs.incarnation == 0 {
         return Err(Error::Malformed("a hello without an incarnation"));
     }
-    let is_for_any_node = theirs.to == ANY_NODE && theirs.kind == INQUIRY;
+    let kind = Kind::decode(theirs.kind)?;
+    let is_for_any_node = theirs.to == ANY_NODE && kind.may_address_any_node();
     if theirs.to != config.node.get() && !is_for_any_node {
         return Err(Error::Node {
             expected: theirs.to,
             found: config.node.get(),
         });
     }
-    Ok(())
+    Ok(kind)
 }
 
 /// Checks that either both ends have a secret, or neither.
@@ -114,8 +100,8 @@ pub(super) fn encode(hello: Hello) -> [u8; HELLO_BYTES] {
     let mut out = [0; HELLO_BYTES];
     let mut rest = &mut out[..];
     rest.put_slice(MAGIC);
-    rest.put_u16_le(hello.major);
-    rest.put_u16_le(hello.minor);
+    rest.put_u16_le(hello.version);
+    rest.put_u16_le(0);
     rest.put_u64_le(hello.cluster_id);
     rest.put_u32_le(hello.from);
     rest.put_u32_le(hello.to);
@@ -148,9 +134,9 @@ fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, Error> {
         return Err(Error::Checksum);
     }
     let mut fields = &bytes[4..];
+    let (version, _unused) = (fields.get_u16_le(), fields.get_u16_le());
     let mut hello = Hello {
-        major: fields.get_u16_le(),
-        minor: fields.get_u16_le(),
+        version,
         cluster_id: fields.get_u64_le(),
         from: fields.get_u32_le(),
         to: fields.get_u32_le(),

@@ -12,35 +12,24 @@ use bytes::BufMut;
 use multiraft_engine::traits::PeerAddress;
 use tokio::io::AsyncReadExt;
 
-use super::{DIRECTORY_SINCE_MINOR, Peer};
 use crate::config::Config;
 use crate::error::Error;
 use crate::introduce;
 use crate::link::Common;
 use crate::stream::Stream;
 
-/// Sends this process's id, followed by the directory's id if the peer's minor protocol version expects it. A node that is not
-/// enrolled sends 0 as the directory's id.
+/// Sends this process's id and the directory's id. A node that is not enrolled sends 0 as the directory's id.
 pub(super) async fn send_process_and_directory(
     stream: &mut Stream,
     common: &Common,
-    peer_info: &Peer,
 ) -> Result<(), Error> {
     let mut bytes = common.process.get().to_le_bytes().to_vec();
-    if peer_info.minor >= DIRECTORY_SINCE_MINOR {
-        bytes.put_u64_le(common.admission.directory().map_or(0, NonZeroU64::get));
-    }
+    bytes.put_u64_le(common.admission.directory().map_or(0, NonZeroU64::get));
     Ok(stream.writer.send(&bytes).await?)
 }
 
-/// Reads the id of the directory in which the peer is enrolled. Returns `None` if it is not enrolled, or if its version sends no id.
-pub(super) async fn read_directory(
-    stream: &mut Stream,
-    peer_info: &Peer,
-) -> Result<Option<NonZeroU64>, Error> {
-    if peer_info.minor < DIRECTORY_SINCE_MINOR {
-        return Ok(None);
-    }
+/// Reads the id of the directory in which the peer is enrolled. Returns `None` if it is not enrolled.
+pub(super) async fn read_directory(stream: &mut Stream) -> Result<Option<NonZeroU64>, Error> {
     Ok(NonZeroU64::new(stream.reader.read_u64_le().await?))
 }
 

@@ -34,8 +34,6 @@ pub enum Reached {
     /// - The peer dialled, and announced the address in its handshake.
     /// - This node dialled, and the address came from the node-wide address book.
     Told(PeerAddress),
-    /// The peer dialled, and its version does not announce where it listens. The value is the source address of its connection.
-    Unknown(PeerAddress),
 }
 
 impl Link {
@@ -49,8 +47,6 @@ impl Link {
                 address
             }
             Reached::Told(address) => address,
-            // The source address has an ephemeral port, so a stored address describes the peer better.
-            Reached::Unknown(source) => state.addresses.next().cloned().unwrap_or(source),
         };
         if let Some(older) = state.connection.take() {
             self.notify_connection(&older.address, ConnectionState::Closed);

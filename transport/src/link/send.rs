@@ -18,7 +18,7 @@ use tokio::sync::{Mutex as AsyncMutex, Notify, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use super::{Connection, Link};
-use crate::codec::{self, Item, weight};
+use crate::codec::{Item, weight};
 use crate::config::Config;
 use crate::error::Error;
 use crate::frame_writer::FrameWriter;
@@ -26,15 +26,7 @@ use crate::frame_writer::FrameWriter;
 /// A sending thread writes to the socket itself only if the queue holds at most this many bytes.
 const MAX_DIRECT_BYTES: usize = 64 << 10;
 
-/// The next step for the connection's task.
-pub enum Next {
-    /// Send these messages, in this order.
-    Items(Vec<Item>),
-    /// No message is due: wait for this notification.
-    Wait(Arc<Notify>),
-}
-
-/// The result of `Link::take_items`. It is like `Next`, except that the messages are in the caller's buffer.
+/// The result of `Link::take_items`.
 pub(crate) enum TakenItems {
     /// The caller's buffer now holds the messages for one frame.
     Messages,
@@ -86,10 +78,9 @@ impl Link {
     /// Queues messages for the peer. Returns the dropped messages that a leader must send again: appends, and requests to quiesce
     /// (to pause the timers of an idle group).
     ///
-    /// A message is dropped in three cases:
+    /// A message is dropped in two cases:
     ///
     /// - The queue is full for messages of its priority.
-    /// - The peer's protocol version cannot decode it.
     /// - No connection is up. Raft resends lost messages, and a message that waited through a long outage would be stale.
     pub fn push(&self, mut envelopes: Vec<Envelope>) -> Vec<Unsent> {
         self.push_deferring(envelopes.drain(..), None)
@@ -122,9 +113,8 @@ impl Link {
             while let Some(envelope) = envelopes.next() {
                 // Load the following messages into the CPU cache.
                 prefetch::messages(|distance| Some(&envelopes.as_slice().get(distance)?.message));
-                let peer_can_decode = codec::is_known(&envelope.message, connection.peer.minor);
                 let resend_if_dropped = Unsent::of(&envelope); // `None` if no resend is needed
-                if peer_can_decode && connection.try_enqueue(envelope, may_defer, config) {
+                if connection.try_enqueue(envelope, may_defer, config) {
                     dropped -= 1;
                 } else {
                     to_resend.extend(resend_if_dropped);
@@ -161,19 +151,11 @@ impl Link {
         to_resend
     }
 
-    /// Takes about one frame of queued messages. `generation` is the serial number of the caller's connection.
+    /// Takes about one frame of queued messages, and puts them into the caller's empty buffer `items`. `generation` is the serial number
+    /// of the caller's connection.
     ///
     /// # Errors
     /// That connection has been replaced or closed, and the caller must end it.
-    pub fn next_items(&self, generation: u64) -> Result<Next, Error> {
-        let mut items = Vec::new();
-        Ok(match self.take_items(generation, &mut items)? {
-            TakenItems::Messages => Next::Items(items),
-            TakenItems::Nothing { wake_task } => Next::Wait(wake_task),
-        })
-    }
-
-    /// Like [`Self::next_items`], but puts the messages into the caller's empty buffer `items`.
     pub(crate) fn take_items(
         &self,
         generation: u64,

@@ -17,12 +17,11 @@ fn id(node: u32) -> NodeId {
     NodeId::new(node).expect("above zero")
 }
 
-fn peer(minor: u16) -> Peer {
+fn peer() -> Peer {
     Peer {
         incarnation: 0,
-        minor,
         client_address: None,
-        process: None,
+        process: NonZeroU64::MIN,
     }
 }
 
@@ -60,19 +59,17 @@ fn append(group: u32) -> Envelope {
 
 /// Takes the due messages and returns their number, or `None` if the connection of this generation has ended.
 fn take_due_count(link: &Link, generation: u64) -> Option<usize> {
-    match link.next_items(generation) {
-        Ok(Next::Items(items)) => Some(items.len()),
-        Ok(Next::Wait(_)) => Some(0),
-        Err(_) => None,
-    }
+    let mut items = Vec::new();
+    link.take_items(generation, &mut items).ok()?;
+    Some(items.len())
 }
 
 #[test]
 fn disconnect_of_an_older_connection_does_not_close_the_newer_one() {
     let link = link();
-    let older = link.connect(Reached::Told(at(1)), peer(u16::MAX));
+    let older = link.connect(Reached::Told(at(1)), peer());
     send(&link, 1);
-    let newer = link.connect(Reached::Told(at(1)), peer(u16::MAX));
+    let newer = link.connect(Reached::Told(at(1)), peer());
     link.disconnect(older, &Error::Closed);
     send(&link, 2);
     assert_eq!(
@@ -97,27 +94,8 @@ fn dropped_appends_are_returned() {
     assert_eq!(link.push(vec![append(1), append(2)]), [1, 2].map(unsent));
     let common = Arc::get_mut(&mut link.common).expect("no other link");
     common.config.queue_bytes = weight(&append(1).message);
-    link.connect(Reached::Told(at(1)), peer(u16::MAX));
+    link.connect(Reached::Told(at(1)), peer());
     assert_eq!(link.push(vec![append(1), append(2)]), [unsent(2)]);
-}
-
-#[test]
-fn quiesce_request_is_returned_if_the_peer_version_cannot_decode_it() {
-    let link = link();
-    let rest = || {
-        let (commit, ticks) = (Index(1), 1);
-        let message = Message::Rest { commit, ticks };
-        let envelope = append(1);
-        vec![Envelope {
-            message,
-            ..envelope
-        }]
-    };
-    // `Message::Rest`, the request to quiesce, needs minor version 4.
-    link.connect(Reached::Told(at(1)), peer(3));
-    assert_eq!(link.push(rest()).len(), 1);
-    link.connect(Reached::Told(at(1)), peer(4));
-    assert_eq!(link.push(rest()).len(), 0);
 }
 
 #[test]

@@ -13,8 +13,6 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use multiraft_engine::traits::PeerAddress;
-
 use super::Shared;
 use crate::credentials::Credentials;
 use crate::error::Error;
@@ -57,6 +55,8 @@ impl Shared {
         if matches!(error, Error::Io(_) | Error::Closed) {
             // The other end was a port probe, or a peer that was killed during the handshake.
             tracing::debug!(%from, %error, "a connection has ended early");
+        } else if matches!(error, Error::Version { .. }) {
+            // The handshake has logged the warning, once for each peer.
         } else if let Some(refused) = self.warning_throttle.pass() {
             // Warnings are throttled. `refused` is the number of refusals since the last warning.
             tracing::warn!(%from, %error, refused, "refused a connection");
@@ -77,28 +77,22 @@ impl Shared {
         } = accepted;
         // The incarnation is the random id of the dialler's data on disk.
         let node_and_incarnation = (node, peer.incarnation);
+        let common = &self.common;
         match purpose {
-            Purpose::Messages(announced) => {
-                // The link needs an address for the peer. `Told` holds the one that the peer has announced. A peer of an earlier
-                // release announces none, and `Unknown` then holds the connection's source address.
-                let (host, port) = (from.ip().to_canonical().to_string(), from.port());
-                let source = Reached::Unknown(PeerAddress { host, port });
-                let reached = announced.map_or(source, Reached::Told);
-                self.links.serve(node, reached, (stream, peer)).await?;
+            Purpose::Messages(address) => {
+                self.links
+                    .serve(node, Reached::Told(address), (stream, peer))
+                    .await?
             }
             Purpose::Snapshots => self.snapshots.receive(stream, node_and_incarnation).await,
-            Purpose::Inquiry => {
-                // An inquiry is one request and its response. `inquiries.serve` returns the stream only if the peer asks to turn it
-                // into a *tunnel*, a plain byte stream for the application.
-                let serving = self
-                    .inquiries
-                    .serve(&self.common, node_and_incarnation, stream);
-                if let Some(stream) = serving.await? {
-                    self.tunnels
-                        .serve(&self.common, (node, from), stream)
-                        .await?;
-                }
+            Purpose::Inquiry => self.inquiries.serve(common, node, stream).await?,
+            Purpose::Tunnel => self.tunnels.serve(common, (node, from), stream).await?,
+            Purpose::Discovery(address) => {
+                self.visits
+                    .serve(common, node_and_incarnation, &address, stream)
+                    .await?
             }
+            Purpose::Standby => standby::on_offer(common, node, stream).await?,
             // The peer only tells this node the address at which it can be dialled.
             Purpose::Introduction(address) => self.links.introduce(node, address)?,
         }

@@ -1,6 +1,8 @@
 //! A peer of our own making, byte by byte as `transport/src/handshake.rs` describes it.
 
 use bytes::{Buf, BufMut, BytesMut};
+use multiraft_transport::handshake::VERSION;
+use multiraft_transport::{Error, introduce};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -8,13 +10,16 @@ use super::PATIENCE;
 use super::node::End;
 
 pub const MESSAGES: u32 = 1;
+pub const SNAPSHOTS: u32 = 2;
 pub const INTRODUCTION: u32 = 3;
-const HELLO_BYTES: usize = 40;
+pub const INQUIRY: u32 = 4;
+pub const HELLO_BYTES: usize = 40;
+/// The ids that follow the hellos: process 9, which is not enrolled in a directory.
+pub const IDS: [u8; 16] = 9_u128.to_le_bytes();
 
 /// What tells one hello of cluster 1 from another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hello {
-    pub minor: u16,
     pub from: u32,
     pub to: u32,
     pub kind: u32,
@@ -22,11 +27,16 @@ pub struct Hello {
 
 impl Hello {
     pub fn encode(self) -> Vec<u8> {
+        self.encode_as(VERSION, 1)
+    }
+
+    /// The same hello in any protocol version, and of any cluster.
+    pub fn encode_as(self, version: u16, cluster: u64) -> Vec<u8> {
         let mut out = BytesMut::new();
         out.put_slice(b"MRFT");
-        out.put_u16_le(2);
-        out.put_u16_le(self.minor);
-        out.put_u64_le(1);
+        out.put_u16_le(version);
+        out.put_u16_le(0);
+        out.put_u64_le(cluster);
         out.put_u32_le(self.from);
         out.put_u32_le(self.to);
         out.put_u64_le(77);
@@ -38,28 +48,37 @@ impl Hello {
     pub async fn read(stream: &mut TcpStream) -> Self {
         let mut bytes = [0; HELLO_BYTES];
         stream.read_exact(&mut bytes).await.unwrap();
-        let minor = (&bytes[6..]).get_u16_le();
         let mut rest = &bytes[16..];
         let (from, to) = (rest.get_u32_le(), rest.get_u32_le());
         let kind = (&rest[8..]).get_u32_le();
-        Self {
-            minor,
-            from,
-            to,
-            kind,
-        }
+        Self { from, to, kind }
     }
 
-    /// The answer of a node with this minor version.
-    pub fn answer(self, minor: u16) -> Vec<u8> {
-        let answer = Self {
-            minor,
+    /// The hello with which the receiver answers.
+    pub fn reversed(self) -> Self {
+        Self {
             from: self.to,
             to: self.from,
             ..self
-        };
-        answer.encode()
+        }
     }
+
+    /// Completes the handshake that a node has begun with this hello. The address of an introduction stays unread.
+    pub async fn answer(self, stream: &mut TcpStream) {
+        stream.write_all(&self.reversed().encode()).await.unwrap();
+        exchange_ids(stream).await;
+        if self.kind == MESSAGES {
+            for _own_and_client_address in 0..2 {
+                introduce::read(stream).await.unwrap();
+            }
+            stream.write_all(&told(b"", 0)).await.unwrap();
+        }
+    }
+}
+
+async fn exchange_ids(stream: &mut TcpStream) {
+    stream.write_all(&IDS).await.unwrap();
+    stream.read_exact(&mut [0; IDS.len()]).await.unwrap();
 }
 
 /// Where nodes of our own making are.
@@ -89,18 +108,42 @@ impl Place {
     /// As [`Place::called`], and answered.
     pub async fn answered(&self) -> (TcpStream, Hello) {
         let (mut stream, hello) = self.called().await;
-        stream.write_all(&hello.answer(1)).await.unwrap();
+        hello.answer(&mut stream).await;
         (stream, hello)
     }
 }
 
 /// Calls a node and says this hello; the answer has been read.
-pub async fn call(end: &End, hello: Hello) -> TcpStream {
+pub async fn say_hello(end: &End, hello: Hello) -> TcpStream {
     let address = end.transport.local_addr();
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(&hello.encode()).await.unwrap();
     Hello::read(&mut stream).await;
     stream
+}
+
+/// As [`say_hello`], and the ids have been exchanged.
+pub async fn call(end: &End, hello: Hello) -> TcpStream {
+    let mut stream = say_hello(end, hello).await;
+    exchange_ids(&mut stream).await;
+    stream
+}
+
+/// All that a dialler says in a handshake for messages: its hello, its ids, a closed port, and no address for clients.
+pub fn greeting(from: u32, to: u32) -> Vec<u8> {
+    let hello = Hello {
+        from,
+        to,
+        kind: MESSAGES,
+    };
+    [hello.encode(), IDS.to_vec(), told(b"", 1), told(b"", 0)].concat()
+}
+
+/// Runs a dialler's whole handshake for messages. It fails if the node closes the connection.
+pub async fn greet(stream: &mut TcpStream, from: u32, to: u32) -> Result<(), Error> {
+    stream.write_all(&greeting(from, to)).await?;
+    stream.read_exact(&mut [0; HELLO_BYTES + IDS.len()]).await?;
+    introduce::read(stream).await.map(drop)
 }
 
 /// What the other end still says before it closes.
@@ -124,7 +167,6 @@ pub fn told(host: &[u8], port: u16) -> Vec<u8> {
 /// Introduces node `from` to node 1 as being there; returns when node 1 has dealt with it.
 pub async fn introduce(one: &End, from: u32, host: &str, port: u16) {
     let hello = Hello {
-        minor: 1,
         from,
         to: 1,
         kind: INTRODUCTION,

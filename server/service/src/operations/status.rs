@@ -86,7 +86,7 @@ impl Operations {
             cluster_id: self.node.about.cluster_id,
             incarnation: self.node.about.incarnation,
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            peer_protocol: multiraft_transport::handshake::version(),
+            peer_protocol: multiraft_transport::handshake::VERSION.to_string(),
             command_format: multiraft_kv::command::FORMAT,
             api_address: self.node.about.api_address.clone(),
             raft_address: self.node.about.raft_address.clone(),

@@ -1,7 +1,7 @@
 //! The transport's codec, lanes and snapshot protocol, compiled from the transport's own source files.
 //!
 //! The simulator runs this code, and needs none of the TLS crates that `multiraft-transport` builds. That crate cannot
-//! leave them out: its released `Error` and `Config` contain TLS types, also without default features.
+//! leave them out: its `Error` and `Config` contain TLS types, also without default features.
 //!
 //! The modules have the paths that they have in the transport. Their types are distinct from the transport's.
 #![forbid(unsafe_code)]
