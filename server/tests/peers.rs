@@ -1,6 +1,7 @@
 //! Nodes that know each other by certificates of `multiraft certs`, or by a secret.
 
 mod forwarding;
+mod other_protocol;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -22,6 +22,7 @@ mod conflict;
 mod group;
 mod memory;
 mod planner;
+mod protocol;
 mod serving;
 
 use std::cmp::Reverse;
@@ -224,6 +225,7 @@ pub(super) fn of_cluster(
 ) -> Vec<Problem> {
     let mut problems: Vec<_> = nodes
         .iter()
+        .filter(|node| node.other_protocol.is_none())
         .filter_map(|node| Some(about(node.node_id, of_node(node, nodes, directory)?)))
         .collect();
     let responding = nodes.iter().filter(|node| node.silence.is_empty());
@@ -311,10 +313,12 @@ pub(super) fn of_cluster(
             problem.node_id,
         )
     });
-    partition(nodes, directory)
-        .into_iter()
-        .chain(problems)
-        .collect()
+    // Another protocol version explains the problems above, and why this node is cut off. It therefore comes first.
+    let mut causes: Vec<_> = nodes.iter().filter_map(protocol::of_node).collect();
+    if causes.is_empty() {
+        causes.extend(partition(nodes, directory));
+    }
+    causes.into_iter().chain(problems).collect()
 }
 
 /// Returns the problem of a node that does not respond to the console. `state` is the node's entry in the directory's survey.

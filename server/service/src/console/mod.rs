@@ -265,8 +265,11 @@ impl Console {
             // A silent node keeps the description and the groups of its previous report.
             let mut report = response.unwrap_or_else(|silence| {
                 let last = previous_reports.get(&id).cloned().unwrap_or_default();
+                let transport = &self.node().transport;
+                let other_protocol = NodeId::new(id).and_then(|id| transport.other_version_of(id));
                 let node = Some(Node {
                     silence,
+                    other_protocol: other_protocol.map(u32::from),
                     ..last.node.unwrap_or_default()
                 });
                 Report {
