@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 
 mod builder;
+pub mod engine;
 mod entries;
 pub mod error;
 mod events;
@@ -29,7 +30,6 @@ pub use bytes::Bytes;
 pub use events::{Event, Events};
 pub use groups::GroupError;
 pub use memory::{InMemory, State};
-pub use multiraft_engine as engine;
 pub use multiraft_engine::raft::membership::MemberRole;
 pub use multiraft_engine::state_machine::StateMachine;
 pub use multiraft_engine::types::NodeId;
@@ -52,6 +52,8 @@ pub mod machine {
     pub use multiraft_engine::block::{Entry, EntryKind};
     pub use multiraft_engine::leading::Leading;
     pub use multiraft_engine::snapshot::{SnapshotIn, SnapshotOut, SnapshotView};
-    pub use multiraft_engine::state_machine::{GroupError, Outputs, RestoreError, StateError};
+    pub use multiraft_engine::state_machine::{
+        GroupError, Outputs, RestoreError, StateError, Withdrawal,
+    };
     pub use multiraft_engine::types::{GroupId, Index, Term};
 }

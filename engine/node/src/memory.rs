@@ -135,8 +135,8 @@ impl<S: State> Group<S> {
         if self.has_failed {
             return Err(failed());
         }
-        // Configuration changes and a leader's no-op are not commands. An empty command counts as a no-op, because earlier releases
-        // log one in place of a refused change.
+        // Configuration changes and a leader's no-op are not commands. An empty command counts as a no-op, because stored logs
+        // can hold one in place of a refused change.
         let is_command = entry.kind == EntryKind::Normal && !entry.payload.is_empty();
         let state = &mut self.state;
         let apply = AssertUnwindSafe(|| is_command.then(|| state.apply(&entry.payload)));

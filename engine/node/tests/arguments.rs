@@ -6,13 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
-use multiraft::engine::raft::conf_change::{Change, ConfChange, Transition};
 use multiraft::engine::raft::membership::{Joint, Member, Membership};
 use multiraft::engine::traits::PeerAddress;
-use multiraft::engine::types::NodeId;
 use multiraft::machine::{GroupId, Index, SnapshotOut, SnapshotView, Term};
 use multiraft::settings::{Config, LogOptions, ReadMode};
-use multiraft::{MemberRole, Node, StartError};
+use multiraft::{MemberRole, Node, NodeId, StartError};
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-use multiraft::engine::raft::conf_change::{Change, ConfChange, Transition};
-use multiraft::engine::types::NodeId;
 use multiraft::error::{
     BootstrapError, ChangeMembershipError, NodeFailure, ProposeError, ReadError, Refusal,
 };
 use multiraft::machine::{EntryKind, GroupId, Index};
-use multiraft::{Event, GroupError, InMemory, Node, StartError, State};
+use multiraft::{Event, GroupError, InMemory, Node, NodeId, StartError, State};
+use multiraft_engine::raft::conf_change::{Change, ConfChange, Transition};
 
 use crate::support::{
     Call, Counts, Rows, Site, lead, next_event, patiently, read, until, until_ok, write,

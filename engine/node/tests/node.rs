@@ -4,12 +4,11 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use multiraft::engine::error::JoinError;
-use multiraft::engine::raft::membership::MemberRole;
 use multiraft::engine::shard::GroupStatus;
-use multiraft::engine::types::{GroupId, NodeId};
+use multiraft::error::JoinError;
+use multiraft::machine::GroupId;
 use multiraft::testkit::{Simulation, check_state_machine, simulate};
-use multiraft::{GroupError, InMemory, Node, StartError, State};
+use multiraft::{GroupError, InMemory, MemberRole, Node, NodeId, StartError, State};
 
 const GROUP: u32 = 7;
 

@@ -1,8 +1,8 @@
 //! Commands that take effect once, also where leaders die and answers are lost.
 
-use multiraft::engine::types::{GroupId, NodeId};
+use multiraft::machine::GroupId;
 use multiraft::testkit::check_state_machine;
-use multiraft::{InMemory, Node, Once, State, Told};
+use multiraft::{InMemory, Node, NodeId, Once, State, Told};
 
 const GROUP: u32 = 7;
 /// What a client of [`Once`] sends to begin a session.
