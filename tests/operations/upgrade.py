@@ -13,7 +13,7 @@ from datetime import datetime
 import bucket
 import previous_release
 from json_calls import Endpoint, b64
-from support import PATIENCE_SECONDS, PROGRAM, Node, main, run, until
+from support import PATIENCE_SECONDS, Node, main, run, until
 
 TENANTS = [f"tenant-{number}" for number in range(100)]
 # These tenants have authentication on. Each login costs a password hash, so they are few.
@@ -33,6 +33,10 @@ class VersionedNode(Node):
 
     def ask(self, *verb):
         return run(self.process.args[0], *verb, "--endpoint", self.api, "--timeout", "60s")
+
+    def protocol(self):
+        """The major version of the peer protocol."""
+        return json.loads(self.ask("node", "status", "--json"))["peerProtocol"].partition(".")[0]
 
     def problems(self):
         return json.loads(self.ask("top", "--json")).get("problems", [])
@@ -141,20 +145,21 @@ def back_up(node):
 
 def check_node_upgraded_alone(node, others):
     """The node explains why it reaches no peer, and the others keep serving."""
-    old_version = json.loads(node.ask("node", "status", "--json"))["peerProtocol"]
+    old_version = node.protocol()
     node.stop()
     node.start()
-    new_version = json.loads(node.ask("node", "status", "--json"))["peerProtocol"]
+    new_version = node.protocol()
     assert old_version != new_version
 
     def explains(text):
-        majors = [version.split(".")[0] for version in (old_version, new_version)]
-        return UPGRADE_STEP in text.lower() and all(re.search(rf"(protocol|version) {major}\b", text) for major in majors)
+        return UPGRADE_STEP in text and re.search(rf"speaks (peer )?protocol {old_version}, (and )?this node {new_version}\b", text)
 
     until("top shows the step", lambda: any(explains(json.dumps(problem)) for problem in node.problems()))
     for_each(lambda tenant: connect(others[0], tenant).put("beside", "a lone node"))
-    lines = [line for line in node.log.read_text().splitlines() if UPGRADE_STEP in line.lower()]
-    assert 1 <= len(lines) <= len(others) and all(map(explains, lines)), lines
+    lines = [line for line in node.log.read_text().splitlines() if UPGRADE_STEP in line]
+    peers = [re.search(r"refused a peer.* node=(\d+)", line) for line in lines]
+    assert lines and all(map(explains, lines)) and all(peers), lines
+    assert len({peer[1] for peer in peers}) == len(lines), f"a peer has several lines: {lines}"
 
 
 def check_data(nodes, before):

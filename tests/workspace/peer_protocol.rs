@@ -15,8 +15,8 @@ fn numbers_after(file: &str, prefix: &str) -> Vec<u16> {
 
 #[test]
 fn the_deployments_name_the_peer_protocol_of_the_transport() {
-    let [major] = numbers_after("transport/src/handshake.rs", "const MAJOR: u16 = ")[..] else {
-        panic!("the transport must define its major version once");
+    let [version] = numbers_after("transport/src/handshake.rs", "const VERSION: u16 = ")[..] else {
+        panic!("the transport must define its version once");
     };
     for (file, prefix, count) in [
         ("chart/Chart.yaml", "multiraft/peer-protocol: \"", 1),
@@ -24,6 +24,6 @@ fn the_deployments_name_the_peer_protocol_of_the_transport() {
         ("debian/preinst", "peer_protocol=", 1),
     ] {
         let found = numbers_after(&format!("server/deploy/{file}"), prefix);
-        assert_eq!(found, vec![major; count], "{file}");
+        assert_eq!(found, vec![version; count], "{file}");
     }
 }

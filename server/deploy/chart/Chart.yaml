@@ -5,5 +5,5 @@ version: 0.5.0
 # A pod's ordinal is its seat, and Kubernetes has a label for it from 1.28 on.
 kubeVersion: ">=1.28.0-0"
 annotations:
-  # The major version of the program's peer protocol. Pods of different versions cannot talk to each other.
+  # The version of the program's peer protocol. Pods of different versions cannot talk to each other.
   multiraft/peer-protocol: "3"
