@@ -9,6 +9,7 @@ mod arguments;
 mod contract;
 mod node;
 mod once;
+mod recorded;
 mod session_rows;
 mod support;
 mod tasks;
