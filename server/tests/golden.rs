@@ -1,6 +1,6 @@
 //! The stored data of every version opens and gives its recorded responses, and newer formats are refused.
 //!
-//! The sets are in `tests/compat/golden`. The scripts in `tests/operations` record them from a running release.
+//! The sets are in `tests/releases`. The scripts in `tests/operations` record them from a running release.
 
 mod client;
 mod modes;
@@ -25,7 +25,7 @@ const FIRST_RELEASE: &str = "ef8e1ed";
 const CURRENT: &str = env!("CARGO_PKG_VERSION");
 
 fn set(name: &str) -> PathBuf {
-    source("compat/golden").join(name)
+    source("releases").join(name)
 }
 
 /// The sets that have this file.

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Each command, flag, variable, RPC, message field and HTTP route that a release has recorded is still there.
 
-`interface.py PROGRAM BASE-PORT` checks. With MULTIRAFT_RELEASE=NAME it records tests/compat/golden/NAME/interface.txt from that program.
+`interface.py PROGRAM BASE-PORT` checks. With MULTIRAFT_RELEASE=NAME it records tests/releases/NAME/interface.txt from that program.
 A line of such a file is `SUBJECT: FACT FACT ...`. The settings of configuration files are checked by server/tests/golden.rs.
 """
 
@@ -168,7 +168,7 @@ def interface():
 
 
 def record(release):
-    file = REPOSITORY / "tests/compat/golden" / release / "interface.txt"
+    file = REPOSITORY / "tests/releases" / release / "interface.txt"
     assert not file.exists(), f"{file} exists, and never changes"
     file.parent.mkdir(exist_ok=True)
     file.write_text("".join(f"{subject}: {' '.join(sorted(facts))}\n" for subject, facts in sorted(interface().items())))
@@ -176,7 +176,7 @@ def record(release):
 
 def test():
     promised = set()
-    for file in REPOSITORY.glob("tests/compat/golden/*/interface.txt"):
+    for file in REPOSITORY.glob("tests/releases/*/interface.txt"):
         for subject, facts in (line.split(": ") for line in file.read_text().splitlines()):
             promised |= {(file.parent.name, subject, fact) for fact in facts.split()}
     assert len(promised) > 1000, "the recorded interfaces are missing"

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes tests/compat/golden/VERSION for a release, or golden/NAME with MULTIRAFT_RELEASE=NAME. The set of a released version never changes."""
+"""Writes tests/releases/VERSION for a release, or releases/NAME with MULTIRAFT_RELEASE=NAME. The set of a released version never changes."""
 
 import hashlib
 import json
@@ -91,7 +91,7 @@ def add_user(node, user):
 
 
 def write():
-    golden = REPOSITORY / "tests/compat/golden" / os.environ.get("MULTIRAFT_RELEASE", run(PROGRAM, "--version").split()[1])
+    golden = REPOSITORY / "tests/releases" / os.environ.get("MULTIRAFT_RELEASE", run(PROGRAM, "--version").split()[1])
     assert not (golden / "data.tar.xz").exists(), f"{golden} exists: raise the version first"
     out = Path("set")
     out.mkdir()

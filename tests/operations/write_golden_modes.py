@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Adds a cluster with a directory, a `multiraft etcd` member and a bucket to tests/compat/golden/NAME, with MULTIRAFT_RELEASE=NAME."""
+"""Adds a cluster with a directory, a `multiraft etcd` member and a bucket to tests/releases/NAME, with MULTIRAFT_RELEASE=NAME."""
 
 import json
 import os
@@ -136,7 +136,7 @@ class Bucket:
 
 def record(release):
     for mode in Cluster(FIRST_HOST), Member(FIRST_HOST), Bucket():
-        archive = REPOSITORY / "tests/compat/golden" / release / f"{mode.name}.tar.xz"
+        archive = REPOSITORY / "tests/releases" / release / f"{mode.name}.tar.xz"
         assert not archive.exists(), f"{archive} exists, and never changes"
         mode.fill()
         answers = mode.answers()

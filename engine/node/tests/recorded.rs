@@ -1,4 +1,4 @@
-//! The data directories of embedded nodes open, as each release has recorded them in `tests/compat/golden`.
+//! The data directories of embedded nodes open, as each release has recorded them in `tests/releases`.
 //!
 //! `recorded/recorder.rs` shows what they hold.
 
@@ -16,8 +16,8 @@ use self::services::{
 use crate::support::{until, until_ok};
 
 fn archives() -> Vec<PathBuf> {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/compat/golden");
-    let sets = std::fs::read_dir(golden).unwrap();
+    let releases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/releases");
+    let sets = std::fs::read_dir(releases).unwrap();
     let archives = sets.map(|set| set.unwrap().path().join("embedded.tar.xz"));
     let archives: Vec<_> = archives.filter(|archive| archive.exists()).collect();
     assert!(!archives.is_empty());

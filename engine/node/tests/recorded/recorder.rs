@@ -2,7 +2,7 @@
 //!
 //! ```sh
 //! cargo run -p multiraft --example record_release -- target/embedded
-//! tar -C target/embedded -cJf tests/compat/golden/VERSION/embedded.tar.xz .
+//! tar -C target/embedded -cJf tests/releases/VERSION/embedded.tar.xz .
 //! ```
 //! It uses only what the embedding guide documents, so that each release can build it.
 
